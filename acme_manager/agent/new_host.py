@@ -91,12 +91,18 @@ async def refresh_enrollment(
     raise Conflict(f"this host can no longer read the certificate '{name}': run a new install command")
 
 
-def record_left_out_names(common: CommonSection, identity: str, names: Collection[str]) -> None:
-    """Have verification report these names of a certificate until they are served. Raises OSError."""
+def record_left_out_names(
+    common: CommonSection, identity: str, names: Collection[str], misrouted: Collection[str]
+) -> None:
+    """Have verification report these names of a certificate until they are served. Raises OSError.
+
+    The `misrouted` names already get the certificate from another site, and so need a site that lists them.
+    """
     store = EvidenceStore()
     known = store.load(common).get(identity, NO_EVIDENCE)
-    if known.left_out_names != frozenset(names):
-        store.save(common, {identity: replace(known, left_out_names=frozenset(names))})
+    updated = replace(known, left_out_names=frozenset(names), misrouted_names=frozenset(misrouted))
+    if updated != known:
+        store.save(common, {identity: updated})
 
 
 def list_listening_addresses(programs: Collection[str]) -> Collection[tuple[str, int]]:

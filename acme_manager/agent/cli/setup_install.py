@@ -226,7 +226,9 @@ def _change_web_server(plan: HostSetupPlan, host: HostEnroller, interruption: In
 def _start_agent(plan: HostSetupPlan, host: HostEnroller, config: str, left_out: Collection[str]) -> AgentRunResult:
     places = host.places
     write_config_file_atomically(places.config, config.encode())
-    record_left_out_names(places.load_config(pull_only=True).common, plan.entry.identity, left_out)
+    receiving = {outcome.name for outcome in plan.change.outcomes if outcome.gets_file(plan.certificate.file)}
+    misrouted = receiving.intersection(plan.change.left_out, left_out)
+    record_left_out_names(places.load_config(pull_only=True).common, plan.entry.identity, left_out, misrouted)
     outcome = host.run_agent_once()
     if places.has_systemd_service:
         run_host_command(["systemctl", "enable", AGENT_SERVICE])

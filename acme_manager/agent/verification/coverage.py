@@ -9,6 +9,7 @@ from itertools import takewhile
 
 import msgspec
 
+from acme_manager.agent.verification.evidence import CertificateEvidence
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
@@ -18,7 +19,7 @@ from acme_manager.agent.verification.probe import (
     describe_unknown_sites,
     list_hostnames_to_probe,
 )
-from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, Site
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -185,12 +186,17 @@ def find_unrequested_names(
 
 
 def select_unserved_names(
-    names: Collection[str], leaf: LeafCertificate, observations: Iterable[ServedCertificateObservation]
+    evidence: CertificateEvidence, leaf: LeafCertificate, observations: Iterable[ServedCertificateObservation]
 ) -> frozenset[str]:
-    """Return the names that a certificate still covers, and whose sites serve no installed certificate."""
+    """Return the left-out names that a certificate still covers, and whose sites serve no installed certificate."""
+    names = evidence.left_out_names
     if not names:
         return frozenset()
-    served = {observation.name for observation in observations if observation.is_current and observation.has_own_site}
+    served = set()
+    for observation in observations:
+        is_caught = observation.site_match is SiteMatch.CAUGHT and observation.name not in evidence.misrouted_names
+        if observation.is_current and (is_caught or observation.site_match is SiteMatch.LISTED):
+            served.add(observation.name)
     served |= set(map(get_covering_wildcard, served))
     return frozenset(name for name in names if name not in served and is_name_covered(leaf.names, name))
 

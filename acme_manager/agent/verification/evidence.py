@@ -64,6 +64,7 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
     check_failures: dict[str, TlsProbeResult] = {}  # by address in `check`
     check_lacks_chain: bool = False  # an address in `check` has sent a chain that clients reject
     left_out_names: frozenset[str] = frozenset()  # which the install command has left for the user to configure
+    misrouted_names: frozenset[str] = frozenset()  # left-out names that got the certificate from another site even then
 
     def with_check_results(self, results: Mapping[str, TlsProbeResult]) -> CertificateEvidence:
         """Return the evidence after a `check`. A wrong certificate at an address counts until the check succeeds."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import TcpListener
-from acme_manager.agent.verification.sites import PortSites
+from acme_manager.agent.verification.sites import PortSites, SiteMatch
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict
@@ -39,7 +39,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
-    has_own_site: bool = True  # False if the name only falls through to the site of other names
+    site_match: SiteMatch = SiteMatch.LISTED
     shadowing: str = ""  # why another site answers for the name, and the fix
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
 
@@ -146,7 +146,7 @@ class PortAnswers:
             leaf=replace(leaf, chain_fault=verdict.chain_fault),
             status=status,
             verdict=verdict,
-            has_own_site=self.sites.has_site_for(name),
+            site_match=self.sites.match_site(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             other_file=""
             if status is ServedNameStatus.FOREIGN or self.installed.is_installed(leaf)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import socket
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from ipaddress import IPv4Network, ip_address
 
 import attrs
@@ -22,6 +24,7 @@ from acme_manager.agent.web_config.model import (
     SiteAddress,
     list_arguments,
 )
+from acme_manager.agent.web_config.site_roles import is_catch_all
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget
 
@@ -32,6 +35,14 @@ _ADD_LOOPBACK_ADVICE = (
     "add a TLS port on 127.0.0.1 to the site (in HAProxy, to the same `bind` line), or remove the site. Until then, "
     "the agent neither deletes the certificate nor revokes a replaced version"
 )
+
+
+class SiteMatch(enum.Enum):
+    """How a name reaches the site that answers."""
+
+    LISTED = enum.auto()  # also if the service's sites are unknown
+    CAUGHT = enum.auto()  # by a pattern, or by a default site for any name
+    OTHER_SITE = enum.auto()  # the default site is only for other names
 
 
 @attrs.define
@@ -53,11 +64,15 @@ class PortSites:
         """True if a web server listens here, and its configuration has no TLS site for this address."""
         return self.config is not None and not (self.config.error or self.has_tls)
 
-    def has_site_for(self, name: str) -> bool:
-        """Return False if a name can only reach a site that lists other names."""
-        is_open_to_any_name = any(not site.names or site.block.name == "bind" for site in self.sites)
-        has_pattern = any(not set(site_name).isdisjoint("~*?") for site_name in self.names)
-        return name in self.names or not self.sites or is_open_to_any_name or has_pattern
+    def match_site(self, name: str) -> SiteMatch:
+        """Return how a name reaches its site. Regular expressions are not evaluated, and may match any name."""
+        if not self.sites or (name in self.names and name not in self.shadowed_names):
+            return SiteMatch.LISTED
+        default = next((site for site in self.sites if site.is_default), self.sites[0])
+        patterns = (pattern for pattern in self.names if not set(pattern).isdisjoint("~*?"))
+        if is_catch_all(default.block) or any(pattern[0] == "~" or fnmatchcase(name, pattern) for pattern in patterns):
+            return SiteMatch.CAUGHT
+        return SiteMatch.OTHER_SITE
 
     def require_name(self, name: str, address: str) -> None:
         """Record that the clients of a name connect to this address, although the name has no site here."""

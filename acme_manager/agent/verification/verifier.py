@@ -467,8 +467,8 @@ class DeploymentVerifier:
             observed = observations.get(identity, ())
             known = evidence[identity]
             known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
-            left_out = select_unserved_names(known.left_out_names, leaf, chain.from_iterable(observations.values()))
-            known = replace(known, left_out_names=left_out)
+            left_out = select_unserved_names(known, leaf, chain.from_iterable(observations.values()))
+            known = replace(known, left_out_names=left_out, misrouted_names=known.misrouted_names & left_out)
             gaps = [*self.prober.gaps.get(identity, ()), *find_left_out_gaps(identity, left_out)]
             observed_result = await combine_observations_into_result(
                 observed, leaf, now, gaps, reload_failed=identity in failed_reloads

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 
 from acme_manager.agent.web_config.model import Directive, list_arguments
 
+_NAME_DIRECTIVES = ("server_name", "servername", "serveralias")
 _HTTPS_HOST = re.compile(r"https://(?:([\w.-]+)|[$%]\{?(?:host|http_host|server_name)\b)", re.IGNORECASE)
 _ANY_PATH = re.compile(r"\^?/?\??(?:\(?/?\.[*?]?\)?\$?)?")
 _SCHEME_CONDITION = re.compile(r"https|scheme|port\}", re.IGNORECASE)
@@ -38,8 +39,17 @@ def is_nginx_https_redirect(server: Directive, names: Collection[str]) -> bool:
     return False
 
 
-def is_nginx_dead_end(server: Directive) -> bool:
+def is_catch_all(block: Directive) -> bool:
+    """Return True if a site has content for names that the site does not list. That includes any `bind` of HAProxy."""
+    words = (word for directive in _NAME_DIRECTIVES for word in list_arguments(block.children, directive))
+    names = {word.lower().partition(":")[0] for word in words}
+    return ("_" in names or names <= {"", "localhost"}) and not _is_nginx_dead_end(block)
+
+
+def _is_nginx_dead_end(server: Directive) -> bool:
     """Return True if a `server` block rejects every request, as with `return 444`."""
+    if "on" in list_arguments(server.children, "ssl_reject_handshake"):
+        return True
     has_one_location = sum(directive.name == "location" for directive in server.children) == 1
     directives = _list_root_directives(server) if has_one_location else server.children
     return any(status.startswith("4") for status in list_arguments(directives, "return")[:1])

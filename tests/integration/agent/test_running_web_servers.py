@@ -8,6 +8,7 @@ import trio
 from acme_manager.agent import new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.coverage import select_unserved_names
+from acme_manager.agent.verification.evidence import CertificateEvidence
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -85,7 +86,9 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
         prober = services.LocalServiceProber()
         observations = await prober.probe_services(installed)
         assert not prober.gaps
-        left_out = ["shop.example.test", "new.example.test", "removed.test"]
+        left_out = CertificateEvidence(
+            left_out_names=frozenset({"shop.example.test", "new.example.test", "removed.test"})
+        )
         assert select_unserved_names(left_out, wildcard, observations["wild"]) == {"new.example.test"}
         served = {observation.name: observation.is_current for observation in observations["wild"]}
         if kind == "apache2":  # the site without TLS directives gets the default site's certificate

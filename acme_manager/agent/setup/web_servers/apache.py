@@ -53,6 +53,7 @@ from acme_manager.agent.web_config.model import (
 )
 from acme_manager.agent.web_config.site_roles import (
     is_apache_https_redirect,
+    is_catch_all,
 )
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.domain.hosts.service_snippets import APACHE
@@ -119,7 +120,7 @@ def _list_sites(files: ConfigFiles, directives: Sequence[Directive], server_root
             http_addresses=[address for address in addresses if address[1] == HTTP_PORT and not tls_site],
             proxy_addresses=addresses if uses_proxy_protocol(block, directives) else [],
             inherited_name=find_inherited_name(directives) if inherits_name else "",
-            is_catch_all=set(names) <= {"localhost"},
+            is_catch_all=is_catch_all(block),
             redirects_to_https=is_apache_https_redirect(block, names),
             obstacle=obstacle,
         )

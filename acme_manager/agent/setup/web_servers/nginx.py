@@ -50,7 +50,7 @@ from acme_manager.agent.web_config.nginx import (
     read_nginx_http_context,
 )
 from acme_manager.agent.web_config.site_roles import (
-    is_nginx_dead_end,
+    is_catch_all,
     is_nginx_https_redirect,
 )
 from acme_manager.common.installation.host_commands import run_host_command
@@ -107,7 +107,6 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
         paths = list_arguments(block.children, _CERTIFICATE_DIRECTIVE) or inherited_files
         rejects_clients = "on" in list_arguments(block.children, "ssl_reject_handshake")
         names = list(dict.fromkeys(list_server_names(block)))
-        is_nameless = set(names) <= {"localhost"} or "_" in list_arguments(block.children, "server_name")
         obstacle = explain_generated_file(block.path, files.read_text(block.path))
         if any("$" in path for path in paths):
             obstacle = f"the site in {block.path} selects its certificate with a variable"
@@ -121,7 +120,7 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
                 address for address in listens if address[1] == HTTP_PORT and address not in all_tls_addresses
             ],
             proxy_addresses=[address for address in listens if "proxy_protocol" in listens[address]],
-            is_catch_all=is_nameless and not (rejects_clients or is_nginx_dead_end(block)),
+            is_catch_all=is_catch_all(block),
             redirects_to_https=is_nginx_https_redirect(block, names),
             obstacle=obstacle,
         )
