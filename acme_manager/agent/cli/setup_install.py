@@ -95,7 +95,7 @@ def install_certificate(places: AgentInstallation, dialogue: SettingPrompter, fl
         outcome = _start_agent(plan, host, plan.final_config, _list_unserved_names(results))
     print_comparison(comparison)
     _print_summary(plan, results, outcome, places)
-    if any(result.status in {NameStatus.NOT_SERVED, NameStatus.NOT_VERIFIED} for result in results):
+    if not all(result.is_complete for result in results):
         return _EXIT_NOT_SERVED
     places.unfinished_setup.unlink()
     return 0

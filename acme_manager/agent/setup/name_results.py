@@ -32,6 +32,7 @@ class NameResult(msgspec.Struct, frozen=True):
     status: NameStatus
     details: str
     reason: str = ""
+    is_complete: bool = True  # False if the user has to act
 
     def __str__(self) -> str:
         return f"  {self.name}: {self.status}{self.details}"
@@ -80,9 +81,13 @@ def _judge_name(
     if ports:
         label = "port" if len(ports) == 1 else "ports"
         return NameResult(name, NameStatus.SERVED, f" by {server} on {label} {', '.join(map(str, ports))}")
-    if any(outcome.gets_file(new.file) for outcome in outcomes):
-        details = ": the site is configured, but does not answer this host. Test the site from a client."
+    planned_ports = {outcome.address[1] for outcome in outcomes if outcome.gets_file(new.file)}
+    if planned_ports == {0}:
+        details = ": the site is configured, but has no TCP port to connect to. Test the site from a client."
         return NameResult(name, NameStatus.NOT_VERIFIED, details)
+    if planned_ports:
+        details = ": the site is configured, but does not answer this host. Test the site from a client."
+        return NameResult(name, NameStatus.NOT_VERIFIED, details, is_complete=False)
     for outcome in outcomes:
         if outcome.has_own_site and outcome.after:
             return _build_unserved_result(name, f"the configuration still selects {outcome.after[0].path}", server)
@@ -91,4 +96,4 @@ def _judge_name(
 
 def _build_unserved_result(name: str, reason: str, server: str) -> NameResult:
     next_step = f"Add the lines above to a TLS site for this name, and reload {server}."
-    return NameResult(name, NameStatus.NOT_SERVED, f": {reason}. {next_step}", reason)
+    return NameResult(name, NameStatus.NOT_SERVED, f": {reason}. {next_step}", reason, is_complete=False)

@@ -20,6 +20,7 @@ from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
+    HTTP_PORT,
     Directive,
     Site,
     SiteAddress,
@@ -115,11 +116,17 @@ def read_haproxy_sites(
 
 
 def list_plain_only_names(files: ConfigFiles, path: Path) -> Iterator[str]:
-    """Yield the routed names of the frontends that have neither TLS nor a redirect. Raises WebConfigUnreadable."""
+    """Yield the routed names of the frontends on port 80 without TLS or a redirect. Raises WebConfigUnreadable."""
     for section in list_enabled_sections(_read_sections(files, [path])):
         words = {word for line in section.children for word in line.words}
-        if "bind" in words and words.isdisjoint({"ssl", "redirect"}):
+        if list_http_binds(section) and words.isdisjoint({"ssl", "redirect"}):
             yield from (rule.name for rule in _list_host_rules(files, section.children, Path("/")))
+
+
+def list_http_binds(section: Directive) -> Sequence[Directive]:
+    """Return the `bind` lines of a section that have an address on port 80."""
+    binds = (line for line in section.children if line.name == "bind")
+    return [bind for bind in binds if any(address.port == HTTP_PORT for address in parse_bind_addresses(bind))]
 
 
 def list_enabled_sections(sections: Iterable[Directive]) -> Iterator[Directive]:

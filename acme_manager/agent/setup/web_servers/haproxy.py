@@ -33,6 +33,7 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     expand_crt_path,
     list_enabled_sections,
+    list_http_binds,
     list_plain_only_names,
     parse_bind_addresses,
     parse_haproxy_config,
@@ -159,6 +160,7 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
                 names, bind.select_certificates, bind.site.names, proxy_protocol=proxy_protocol
             )
     routed_names = frozenset(name for listener in listeners.values() for name in listener.site_names)
+    routed_names |= set(list_plain_only_names(files, CONFIG))
     for line in chain.from_iterable(_list_http_binds_by_frontend(files)):
         for plain in parse_bind_addresses(line):
             listeners.setdefault(
@@ -228,11 +230,8 @@ def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
 
 
 def _list_http_binds_by_frontend(files: ConfigFiles) -> Sequence[Sequence[Directive]]:
-    frontends = (
-        [line for line in section.children if line.name == "bind" and re.search(r":80(,|$)", line.words[1])]
-        for section in list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
-    )
-    return [binds for binds in frontends if binds]
+    sections = list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
+    return [binds for binds in map(list_http_binds, sections) if binds]
 
 
 def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCertificate) -> WebServerConfigChange:

@@ -7,7 +7,7 @@ import shlex
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import yaml
@@ -585,3 +585,32 @@ def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
     assert (code, list_file.read_text()) == (3, f"{shared_line}{new} [alpn h2] www.a.test\n")
     assert "  www.a.test: served" in output
     assert f"  shop.a.test: not served: the configuration still selects {old}" in output
+
+
+@pytest.mark.usefixtures("nginx_site")
+@pytest.mark.parametrize(("port", "exit_code", "left_out"), [(80, 3, {"admin.a.test"}), (8081, 0, set())])
+def test_plain_haproxy_frontend_needs_the_wildcard_only_on_port_80(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, port: int, exit_code: int, left_out: set[str]
+) -> None:
+    monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
+    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
+    frontend = "frontend {0}\n  bind {1}\n  use_backend {0} if {{ hdr(host) {0}.a.test }}\n"
+    haproxy.CONFIG.write_text(frontend.format("www", ":443 ssl") + frontend.format("admin", f":{port}"))
+    file = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
+    file.with_name("all.crt").touch()
+    file.rename(file.with_name("all.combined.pem"))
+    assert (setup("-yes")[0], read_left_out_names(tmp_path)) == (exit_code, left_out)
+    evidence = EvidenceStore().load(AgentInstallation(tmp_path).load_config(pull_only=True).common)
+    assert {name for known in evidence.values() for name in known.misrouted_names} == left_out
+
+
+@pytest.mark.parametrize(("address", "exit_code"), [("unix:/run/site.sock", 0), ("443", 3)])
+def test_unverified_site_is_a_success_only_without_a_tcp_port(
+    setup: Setup, nginx_site: Path, monkeypatch: pytest.MonkeyPatch, address: str, exit_code: int
+) -> None:
+    nginx_site.write_text(f"server {{ listen {address} ssl; server_name a.test; }}\n")
+    offer(monkeypatch, nginx_site.parent, "new", "ECDSA")
+    monkeypatch.setattr(FakeComparison, "compare", AsyncMock(return_value=ComparisonResult()))
+    code, output = setup("-yes")
+    assert code == exit_code
+    assert output.splitlines()[-1].startswith("  a.test: not verified")
