@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from textwrap import indent
 
@@ -88,11 +88,11 @@ def install_certificate(places: AgentInstallation, dialogue: SettingPrompter, fl
         replace(setup, web_server=get_web_server_name(server) or NO_WEB_SERVER).save(places)
         try:
             _install_files(plan, host)
-            comparison = _change_web_server(plan, host, interruption)
+            with _change_web_server(plan, host, interruption) as comparison:
+                results = list_name_results(plan, comparison.confirmed)
+                outcome = _start_agent(plan, host, plan.final_config, _list_unserved_names(results))
         except (AcmeManagerError, OSError) as error:
             raise Conflict(f"{error}\nTo try again, run `{_RETRY_COMMAND}`.") from None
-        results = list_name_results(plan, comparison.confirmed)
-        outcome = _start_agent(plan, host, plan.final_config, _list_unserved_names(results))
     print_comparison(comparison)
     _print_summary(plan, results, outcome, places)
     if not all(result.is_complete for result in results):
@@ -205,9 +205,13 @@ def _install_files(plan: HostSetupPlan, host: HostEnroller) -> None:
         raise Conflict("\n".join((message, *outcome.problems)))
 
 
-def _change_web_server(plan: HostSetupPlan, host: HostEnroller, interruption: Interruption) -> ComparisonResult:
+@contextmanager
+def _change_web_server(
+    plan: HostSetupPlan, host: HostEnroller, interruption: Interruption
+) -> Iterator[ComparisonResult]:
     if not (plan.server and plan.reloads_web_server):
-        return ComparisonResult()
+        yield ComparisonResult()
+        return
     transaction = WebServerTransaction(
         server=plan.server,
         change=plan.change,
@@ -216,7 +220,8 @@ def _change_web_server(plan: HostSetupPlan, host: HostEnroller, interruption: In
         new_file=plan.certificate.file,
     )
     try:
-        return transaction.run()
+        with transaction.begin() as comparison:
+            yield comparison
     except (AcmeManagerError, OSError):
         with suppress(AcmeManagerError, OSError):  # the server should show the result, but the user needs the cause
             _start_agent(plan, host, plan.fallback_config, plan.certificate.names)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import attrs
@@ -46,7 +47,13 @@ class WebServerTransaction:
     unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
 
     def run(self) -> ComparisonResult:
-        """Make the change, and compare what clients get before and after.
+        """Make a change that needs no further step. Raises the errors of `begin`."""
+        with self.begin() as result:
+            return result
+
+    @contextmanager
+    def begin(self) -> Iterator[ComparisonResult]:
+        """Make the change, and compare what clients get before and after. An error in the block also rolls back.
 
         Raises ChangeRolledBack after any loss, error or interruption, and other errors before anything has changed.
         """
@@ -69,6 +76,7 @@ class WebServerTransaction:
             self._apply()
             result = trio.run(comparison.compare)
             self._require_success(result, was_listening=bool(listening))
+            yield result
         except BaseException as error:
             self.interruption.ignore()
             report = self._roll_back(comparison, modules, was_listening=bool(listening))
@@ -76,7 +84,6 @@ class WebServerTransaction:
                 raise ChangeRolledBack(f"{error}\n{report}") from None
             error.add_note(report)
             raise
-        return result
 
     def _apply(self) -> None:
         for edit in self.change.edits:

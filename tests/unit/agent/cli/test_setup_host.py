@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -614,3 +615,32 @@ def test_unverified_site_is_a_success_only_without_a_tcp_port(
     code, output = setup("-yes")
     assert code == exit_code
     assert output.splitlines()[-1].startswith("  a.test: not verified")
+
+
+def test_web_server_is_restored_if_the_agent_cannot_start(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = "server { listen 80; server_name a.test; }\n"
+    nginx_site.write_text(before)
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
+    monkeypatch.setattr(setup_install, "run_host_command", Mock(side_effect=HostCommandFailed("the unit is masked")))
+    code, output = setup("-yes")
+    assert (code, nginx_site.read_text()) == (1, before)
+    assert "the unit is masked\nThe previous configuration of nginx is restored" in output
+
+
+def test_new_certificate_is_verified_only_after_the_site_is_edited(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    shutil.rmtree(offer(monkeypatch, tmp_path, "new", "ECDSA").parent)
+    runs = []
+
+    def run_agent(_host: HostEnroller, unconfigured_identity: str = "") -> AgentRunResult:
+        file = offer(monkeypatch, tmp_path, "new", "ECDSA")
+        runs.append((str(file) in nginx_site.read_text(), unconfigured_identity))
+        return AgentRunResult()
+
+    monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent)
+    assert (setup("-yes")[0], runs) == (0, [(False, "new"), (True, "")])
