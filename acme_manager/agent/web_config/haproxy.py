@@ -42,7 +42,7 @@ _SET_VARIABLE = re.compile(r"set-var\(([\w.]+)[,)]")
 _VARIABLE_FETCH = re.compile(r"\bvar\(([\w.]+)\)")
 _MAP_FILE = re.compile(r",map(?:_str|_dom)?\(([^,)]+)")
 _TCP_ADDRESS = re.compile(r"(?:(?:ipv|tcp)([46]?)@)?([^@/]*):(\d+)(?:-\d+)?")
-_CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
+CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
 _COMPANION_EXTENSIONS = frozenset({".key", ".issuer", ".ocsp", ".sctl"})
 _PARTIAL_MATCHERS: Mapping[str, Callable[[str, str], bool]] = {
     "beg": str.startswith,
@@ -240,7 +240,7 @@ def _list_certificate_entries(files: ConfigFiles, bind: Directive, folder: Path)
         if option in {"crt", "default-crt"}:
             yield [value]
         elif option == "crt-list":
-            text = _CRT_LIST_OPTIONS.sub(" ", files.read_text(folder / value))
+            text = CRT_LIST_OPTIONS.sub(" ", files.read_text(folder / value))
             yield from (line.words for line in parse_lines(text, folder / value))
 
 

@@ -22,17 +22,8 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
-from acme_manager.agent.setup.web_servers.routing import (
-    ANY_HOSTS,
-    Address,
-    Listener,
-)
-from acme_manager.agent.setup.web_servers.sites import (
-    EditableSite,
-    SiteEdit,
-    SiteFinder,
-    build_site_listeners,
-)
+from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener
+from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
 from acme_manager.agent.web_config.apache import (
     find_inherited_name,
     list_server_names,
@@ -51,10 +42,7 @@ from acme_manager.agent.web_config.model import (
     list_arguments,
     split_host_and_port,
 )
-from acme_manager.agent.web_config.site_roles import (
-    is_apache_https_redirect,
-    is_catch_all,
-)
+from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.domain.hosts.service_snippets import APACHE
 
@@ -165,21 +153,17 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     directives, server_root = _read_configuration(files)
     sites = _list_sites(files, directives, server_root)
-    edits, left_out = NamePlanner(sites, new, _index_sites).plan()
+    edits, change = NamePlanner(sites, new, _index_sites).plan()
     editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
     for edit in edits:
-        if not edit.is_applied(new):
-            for path, replacement in editor.list_replacements(edit):
-                replacements[path].append(replacement)
+        for path, replacement in editor.list_replacements(edit):
+            replacements[path].append(replacement)
     # Red Hat's apachectl only starts and stops Apache.
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
-    return WebServerConfigChange(
-        edits=build_file_edits(replacements),
-        left_out=left_out,
-        module="" if not edits or "ssl_module" in run_host_command([program, "-M"]) else _get_ssl_module_to_enable(),
-        previous=[certificate for edit in edits for certificate in edit.previous],
-    )
+    lacks_module = (edits or change.previous) and "ssl_module" not in run_host_command([program, "-M"])
+    module = _get_ssl_module_to_enable() if lacks_module else ""
+    return msgspec.structs.replace(change, edits=build_file_edits(replacements), module=module)
 
 
 class _VirtualHostEditor(msgspec.Struct, frozen=True):
@@ -211,10 +195,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             return
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
-        # Apache would use the port or scheme of a plain site's ServerName in the copy's redirects.
-        has_plain_port = not site.tls_addresses and ":" in "".join(list_arguments(block.children, "servername"))
-        if names != site.names or has_plain_port:
-            new_body = self._set_names(new_body, block, names)
+        new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
         yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", site, names)
 
     def _place_copy(self, copy: str, source: EditableSite, names: Sequence[str]) -> tuple[Path, Replacement]:

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,
@@ -14,25 +16,11 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
-from acme_manager.agent.setup.web_servers.routing import (
-    Address,
-    Listener,
-)
-from acme_manager.agent.setup.web_servers.sites import (
-    EditableSite,
-    SiteEdit,
-    SiteFinder,
-    build_site_listeners,
-)
+from acme_manager.agent.setup.web_servers.routing import Address, Listener
+from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
 from acme_manager.agent.web_config.commands import CADDY_CONFIG, CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.model import (
-    ANY_ADDRESS,
-    HTTP_PORT,
-    HTTPS_PORT,
-    Directive,
-    split_host_and_port,
-)
+from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTP_PORT, HTTPS_PORT, Directive, split_host_and_port
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.hosts.service_snippets import CADDY
 
@@ -108,16 +96,11 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     bodies = _read_sites(files)
-    edits, left_out = NamePlanner(list(bodies), new, _index_sites).plan()
+    edits, change = NamePlanner(list(bodies), new, _index_sites).plan()
     replacements: list[Replacement] = []
     for edit in edits:
-        if not edit.is_applied(new):
-            replacements += _list_replacements(edit, bodies[edit.site], new)
-    return WebServerConfigChange(
-        edits=build_file_edits({CONFIG: replacements}),
-        left_out=left_out,
-        previous=[certificate for edit in edits for certificate in edit.previous],
-    )
+        replacements += _list_replacements(edit, bodies[edit.site], new)
+    return replace(change, edits=build_file_edits({CONFIG: replacements}))
 
 
 def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterator[Replacement]:

@@ -18,9 +18,7 @@ from acme_manager.agent.setup.web_servers.routing import (
     compare_listeners,
 )
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.site_roles import (
-    is_generated_file,
-)
+from acme_manager.agent.web_config.site_roles import is_generated_file
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
 from acme_manager.domain.certificates.wildcards import is_name_covered

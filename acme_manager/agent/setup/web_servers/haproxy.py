@@ -22,15 +22,11 @@ from acme_manager.agent.setup.web_servers.change import (
     read_text_losslessly,
 )
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
-from acme_manager.agent.setup.web_servers.routing import (
-    UNKNOWN_NAME,
-    Address,
-    Listener,
-    sort_by_client_preference,
-)
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, Listener, sort_by_client_preference
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
+    CRT_LIST_OPTIONS,
     expand_crt_path,
     list_enabled_sections,
     list_http_binds,
@@ -40,12 +36,7 @@ from acme_manager.agent.web_config.haproxy import (
     parse_lines,
     read_haproxy_sites,
 )
-from acme_manager.agent.web_config.model import (
-    HTTPS_PORT,
-    Directive,
-    Site,
-    list_arguments,
-)
+from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, Site, list_arguments
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.service_snippets import HAPROXY
 
@@ -53,7 +44,6 @@ CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
 _CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
 _SOCKET_OPTION = re.compile(r" (?:accept-proxy|transparent|v4v6|v6only|(?:interface|namespace) \S+)")
-_CRT_LIST_OPTIONS = re.compile(r"\[[^][]*\]")
 
 
 class _Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +63,7 @@ class _Entry(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def list_options(self) -> Sequence[str]:
         """The TLS options of the line in the list, with their brackets, such as `[verify required]`."""
-        return _CRT_LIST_OPTIONS.findall(" ".join(self.list_line.words)) if self.list_line else []
+        return CRT_LIST_OPTIONS.findall(" ".join(self.list_line.words)) if self.list_line else []
 
     @property
     def names(self) -> Sequence[str]:
@@ -137,7 +127,7 @@ def _read_entries(files: ConfigFiles, bind: Directive, folder: Path, new: NewCer
         place = Path(match["place"])
         list_lines = parse_lines(files.read_text(place), place) if option.name == "crt-list" else [None]
         for line in list_lines:
-            name, *filters = _CRT_LIST_OPTIONS.sub(" ", " ".join(line.words)).split() if line else [str(place)]
+            name, *filters = CRT_LIST_OPTIONS.sub(" ", " ".join(line.words)).split() if line else [str(place)]
             path = folder / name
             for file in [path] if path == new.file else expand_crt_path(files, path):
                 yield _Entry(

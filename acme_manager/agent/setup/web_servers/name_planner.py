@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
-from acme_manager.agent.setup.web_servers.change import WebServerRefused
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS
 from acme_manager.agent.setup.web_servers.sites import (
@@ -36,8 +36,8 @@ class NamePlanner:
         self._tls_names = {name for site in sites if site.tls_addresses for name in site.names}
         self._http_names = {name for site in sites if site.http_addresses for name in site.names}
 
-    def plan(self) -> tuple[Sequence[SiteEdit], Mapping[str, str]]:
-        """Return the edits in the order of the configuration, and the reason for each name that is left out."""
+    def plan(self) -> tuple[Sequence[SiteEdit], WebServerConfigChange]:
+        """Return the pending edits in the order of the configuration, and the change without its file edits."""
         names_by_site = defaultdict(list)
         left_out = {}
         covered = sorted(filter(self._new.match, self._tls_names | self._http_names))
@@ -64,7 +64,9 @@ class NamePlanner:
                 left_out |= dict.fromkeys(names, site.obstacle)
             elif edit:
                 edits.append(edit)
-        return edits, left_out
+        previous = [certificate for edit in edits for certificate in edit.previous]
+        pending = [edit for edit in edits if not edit.is_applied(self._new)]
+        return pending, WebServerConfigChange(edits=(), left_out=left_out, previous=previous)
 
     def _choose_sites(self, name: str) -> Sequence[EditableSite]:
         """Return the sites that need the certificate for a name. Raises WebServerRefused."""
@@ -150,9 +152,7 @@ class NamePlanner:
         claimed = [name for name in names if name in site.names]
         uncovered = sorted(name for name in working if not new.match(name))
         overrides_wildcard = all(NameMatch.NONE < find_best_match(existing, name) < new.match(name) for name in claimed)
-        if (
-            uncovered and not overrides_wildcard
-        ):  # the other names would be left with a certificate that is being retired
+        if uncovered and not overrides_wildcard:  # those names would keep a certificate that is being retired
             raise WebServerRefused(
                 f"one site serves {claimed[0]} together with {', '.join(uncovered)}, which this certificate lacks: add "
                 f"those names to the certificate, or move them to a separate site in {site.block.path}"

@@ -21,10 +21,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
-from acme_manager.agent.setup.web_servers.routing import (
-    Address,
-    Listener,
-)
+from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
@@ -49,10 +46,7 @@ from acme_manager.agent.web_config.nginx import (
     parse_nginx_config,
     read_nginx_http_context,
 )
-from acme_manager.agent.web_config.site_roles import (
-    is_catch_all,
-    is_nginx_https_redirect,
-)
+from acme_manager.agent.web_config.site_roles import is_catch_all, is_nginx_https_redirect
 from acme_manager.common.installation.host_commands import run_host_command
 from acme_manager.domain.hosts.service_snippets import NGINX
 
@@ -161,11 +155,9 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     http = read_nginx_http_context(files, main_file)
     inherited_pairs = _list_file_pairs(http)
     sites = _list_sites(files, http, main_file.parent)
-    edits, left_out = NamePlanner(sites, new, _index_sites).plan()
+    edits, change = NamePlanner(sites, new, _index_sites).plan()
     texts = {}
     for edit in edits:
-        if edit.is_applied(new):
-            continue
         block = edit.site.block
         existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
         pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
@@ -176,11 +168,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     replacements = defaultdict(list)
     for site, text in texts.items():
         replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
-    return WebServerConfigChange(
-        edits=build_file_edits(replacements),
-        left_out=left_out,
-        previous=[certificate for edit in edits for certificate in edit.previous],
-    )
+    return msgspec.structs.replace(change, edits=build_file_edits(replacements))
 
 
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:
