@@ -150,12 +150,13 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
                 names, bind.select_certificates, bind.site.names, proxy_protocol=proxy_protocol
             )
     routed_names = frozenset(name for listener in listeners.values() for name in listener.site_names)
-    routed_names |= set(list_plain_only_names(files, CONFIG))
+    plain_names = frozenset(list_plain_only_names(files, CONFIG))
     for line in chain.from_iterable(_list_http_binds_by_frontend(files)):
         for plain in parse_bind_addresses(line):
-            listeners.setdefault(
-                (plain.host, plain.port), Listener(routed_names, has_tls=False, proxy_protocol=plain.proxy_protocol)
+            listener = Listener(
+                routed_names | plain_names, site_names=plain_names, has_tls=False, proxy_protocol=plain.proxy_protocol
             )
+            listeners.setdefault((plain.host, plain.port), listener)
     return listeners
 
 
@@ -186,7 +187,8 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     previous: list[SiteCertificate] = []
     for bind in targets:
         loaded = [entry for entry in bind.entries if entry.certificate.path == new.file]
-        if not loaded or (new.replaces_exact and all(entry.is_own_option for entry in loaded)):
+        is_applied = loaded and all(map(bind.find_entries, new.names))  # SNI filters may lack an added name
+        if not is_applied or (new.replaces_exact and all(entry.is_own_option for entry in loaded)):
             reviewed = _review_competing_certificates(bind, new)
             for path, replacement in _add_certificate(files, bind, reviewed, new):
                 replacements[path].append(replacement)

@@ -77,6 +77,7 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     config.write_text(f"frontend web\n  bind *:443 ssl crt-list {listed}\n")
     assert not plan(haproxy, ["www.example.com"], [f"{tmp_path}/both/{old.name}"]).edits
     assert f"+{new} www.example.com" in applied(plan(haproxy, ["www.example.com"], [str(new)]))
+    assert f"{listed} crt {new}" in applied(plan(haproxy, ["www.example.com", "added.test"], [str(new)]))
     config.write_text('crt-store web\n  load crt a.pem\nfrontend web\n  bind :443 ssl crt "@web/a.pem"\n')
     with pytest.raises(WebServerRefused, match="crt-store"):
         plan(haproxy, ["www.example.com"], [str(old)])
