@@ -96,7 +96,7 @@ async def _request_start_page(stream: trio.abc.Stream, target: ProbeTarget, name
         event = client.next_event()
         while not isinstance(event, h11.Response):
             if event is h11.NEED_DATA:
-                client.receive_data(await stream.receive_some())
+                client.receive_data(bytes(await stream.receive_some()))
             event = client.next_event()
         visit.status = event.status_code
         path, separator, _ = dict(event.headers).get(b"location", b"").partition(b"?")
