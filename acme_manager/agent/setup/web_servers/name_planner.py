@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
@@ -105,17 +105,22 @@ class NamePlanner:
             raise WebServerRefused(
                 f"the site in {redirects[0].block.path} redirects to HTTPS, where the name has no site"
             )
+        if any(not site.is_catch_all for site, _ in self._list_taken_names()):
+            return []  # the certificate is meant for that site, and the default site may be a placeholder
         catch_alls = [site for site in self._http_defaults if site.is_catch_all and not site.redirects_to_https]
         return catch_alls or [site for site in self._tls_defaults.values() if site.is_catch_all]
 
     def _has_site_below(self, wildcard: str) -> bool:
         """Return True if a site takes the new certificate for a name below a wildcard."""
-        return any(
-            get_covering_wildcard(name) == wildcard and self._new.takes_name(name, self._read_certificates(site))
-            for site in self._sites
-            for name in site.names
-            if site.tls_addresses or (site.http_addresses and name not in self._tls_names)
-        )
+        return any(get_covering_wildcard(name) == wildcard for _, name in self._list_taken_names())
+
+    def _list_taken_names(self) -> Iterator[tuple[EditableSite, str]]:
+        """Yield each listed name that takes the new certificate, with its TLS site, or else its site on port 80."""
+        for site in self._sites:
+            for name in site.names:
+                is_candidate = site.tls_addresses or (site.http_addresses and name not in self._tls_names)
+                if is_candidate and self._new.takes_name(name, self._read_certificates(site)):
+                    yield site, name
 
     def _read_certificates(self, site: EditableSite) -> Sequence[SiteCertificate]:
         return [self._new.read_certificate(file) for file in site.certificate_files if site.tls_addresses]

@@ -127,6 +127,8 @@ TO_HTTPS = "location / { return 301 https://$host$request_uri; }"
 # The sites, the positions of the sites that get a certificate for a.test and b.test, and the names that are left out.
 LAYOUTS = {
     "nameless TLS site": (["listen 80 default_server;", "TLS(a)"], [1], []),
+    "placeholder beside a plain site": (["listen 80 default_server;", A_PLAIN], [1], []),
+    "placeholder beside a TLS site": (["listen 80 default_server;", "TLS(a) server_name a.test;"], [1], []),
     "redirect beside a placeholder": ([A_PLAIN + TO_HTTPS, "TLS(other)"], [1], []),
     "own site beside a working default": ([A_PLAIN, "TLS(a)"], [1], []),
     "own sites beside a placeholder": ([A_PLAIN, B_PLAIN, "TLS(other)"], [0, 1], []),
