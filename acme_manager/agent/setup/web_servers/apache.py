@@ -121,10 +121,6 @@ def _list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
     return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
 
 
-def _get_planned_addresses(site: EditableSite) -> Sequence[Address]:
-    return site.tls_addresses or list(dict.fromkeys((host, HTTPS_PORT) for host, _ in site.http_addresses))
-
-
 def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     """Match as Apache does: the first virtual host wins, even if only a wildcard alias matches."""
     positions = {
@@ -186,7 +182,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, _FILE_DIRECTIVES)
         names = edit.copy_names
         if not site.tls_addresses:
-            hosts = (f"[{host}]" if ":" in host else host for host, _ in _get_planned_addresses(site))
+            hosts = (f"[{host}]" if ":" in host else host for host in edit.https_hosts)
             start_tag = f"<VirtualHost {' '.join(f'{host}:{HTTPS_PORT}' for host in hosts)}>\n"
             new_body = self._remove_directives(new_body, block.path, {"sslengine"}) + "\tSSLEngine on\n"
             names = self.new.names if site.is_catch_all and edit.site_names == site.names else edit.site_names
@@ -196,11 +192,12 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
-        yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", site, names)
+        yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", edit, names)
 
-    def _place_copy(self, copy: str, source: EditableSite, names: Sequence[str]) -> tuple[Path, Replacement]:
+    def _place_copy(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> tuple[Path, Replacement]:
         """Insert a virtual host before the wildcards that would hide it, or else after the hosts that it would hide."""
-        addresses = set(_get_planned_addresses(source))
+        source = edit.site
+        addresses = {*source.tls_addresses, *((host, HTTPS_PORT) for host in edit.https_hosts)}
         anchor = source
         neighbors = [site for site in self.sites if not addresses.isdisjoint(site.tls_addresses)]
         for site in (site for site in neighbors if not site.obstacle):

@@ -175,9 +175,15 @@ class NamePlanner:
                 raise WebServerRefused(
                     f"the site in {site.block.path} also has the name {name}, which another site serves over HTTPS"
                 )
-        new_hosts = {host for host, _ in site.http_addresses} - self._https_defaults.keys() - ANY_HOSTS
+        hosts = list(dict.fromkeys(host for host, _ in site.http_addresses))
+        if self._https_defaults and not any(":" in host for host in self._https_defaults):
+            # Clients of the other sites fall back to IPv4 only as long as the IPv6 port is closed.
+            hosts = [host for host in hosts if ":" not in host]
+        if not hosts:
+            raise WebServerRefused("the first TLS site with an IPv6 address would get the other sites' IPv6 clients")
+        new_hosts = set(hosts) - self._https_defaults.keys() - ANY_HOSTS
         if new_hosts and not ANY_HOSTS.isdisjoint(self._https_defaults):
             raise WebServerRefused(f"a TLS site for only the address {min(new_hosts)} would hide the other sites there")
         # Beside other TLS sites, a site that doesn't list the names would not get their connections.
         added_names = names if site.is_catch_all and not is_only_site else []
-        return SiteEdit(site=site, site_names=list(dict.fromkeys([*site.names, *added_names])))
+        return SiteEdit(site=site, site_names=list(dict.fromkeys([*site.names, *added_names])), https_hosts=hosts)

@@ -180,15 +180,11 @@ def _find_overtaken_defaults(
     sites: Sequence[EditableSite], edits: Sequence[SiteEdit]
 ) -> Iterator[tuple[Address, EditableSite]]:
     """Yield the sites that are the default only as the first site at an address, where an earlier site gets TLS."""
-    plain_sites = [edit.site for edit in edits if not edit.site.tls_addresses]
     for (host, port), group in group_by_address(sites).items():
         default = find_default_site(group, (host, port))
         if port != HTTPS_PORT or (host, port) in default.default_addresses or default.obstacle:
             continue
-        if any(
-            (host, HTTP_PORT) in site.http_addresses and sites.index(site) < sites.index(default)
-            for site in plain_sites
-        ):
+        if any(host in edit.https_hosts and sites.index(edit.site) < sites.index(default) for edit in edits):
             yield (host, port), default
 
 
@@ -217,7 +213,11 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         if self.edit.copy_names:
             return f"{text}\n\n{self._set_files(self._copy_block(original), pairs)}"
         text = self._set_files(text, pairs)
-        return text if site.tls_addresses else self._insert_lines(text, _derive_tls_listen_lines(site))
+        return (
+            text
+            if site.tls_addresses
+            else self._insert_lines(text, _derive_tls_listen_lines(site, self.edit.https_hosts))
+        )
 
     def _spell_names(self, names: Sequence[str]) -> Sequence[str]:
         """Return the names as the block spells them, because case matters in regular expressions."""
@@ -297,12 +297,12 @@ def _quote_if_needed(word: str) -> str:
     return f'"{word}"' if re.search(r"[\s;{}#']", word) else word
 
 
-def _derive_tls_listen_lines(site: EditableSite) -> Sequence[str]:
-    """Return the `listen` directives for port 443, with the addresses and the PROXY protocol of port 80."""
+def _derive_tls_listen_lines(site: EditableSite, hosts: Sequence[str]) -> Sequence[str]:
+    """Return the `listen` directives for port 443 at these addresses, with the PROXY protocol of port 80."""
     lines = [] if list_arguments(site.block.children, "listen") else ["listen 80;"]  # any `listen` ends the implied one
-    for host, port in site.http_addresses:
+    for host in hosts:
         address = f"[{host}]:{HTTPS_PORT}" if ":" in host else f"{host}:{HTTPS_PORT}"
-        options = "proxy_protocol ssl" if (host, port) in site.proxy_addresses else "ssl"
+        options = "proxy_protocol ssl" if (host, HTTP_PORT) in site.proxy_addresses else "ssl"
         lines.append(f"listen {address.removeprefix(f'{ANY_IPV4_ADDRESS}:')} {options};")
     return lines
 

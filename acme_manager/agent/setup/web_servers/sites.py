@@ -39,12 +39,13 @@ class SiteEdit(msgspec.Struct, frozen=True, kw_only=True):
     """Gives the new certificate to a site or, if there are `copy_names`, to a copy of the site for only those names.
 
     `site_names` are the original site's names afterwards. `previous` are its certificates, marked if they stay beside
-    the new certificate.
+    the new certificate. `https_hosts` are the addresses at which a site without TLS gets port 443.
     """
 
     site: EditableSite
     site_names: Sequence[str]
     copy_names: Sequence[str] = ()
+    https_hosts: Sequence[str] = ()
     previous: Sequence[SiteCertificate] = ()
 
     def is_applied(self, new: NewCertificate) -> bool:

@@ -172,3 +172,11 @@ def test_each_name_gets_its_own_site_or_is_left_out(layout, tmp_path: Path, monk
 def test_default_site_stays_the_default_if_an_earlier_site_gets_tls(change) -> None:
     after, _ = change(f"server {{ {A_PLAIN} }} server {{ listen 443 ssl; server_name b.test; }}", "a.test")
     assert after.endswith("server { listen 443 ssl default_server; server_name b.test; }")
+
+
+@pytest.mark.parametrize("other_listen", ["", "listen [::]:443 ssl;"])
+def test_ipv6_stays_closed_if_the_other_tls_sites_lack_it(change, other_listen: str) -> None:
+    other = f"server {{ listen 443 ssl; {other_listen} server_name b.test; }}"
+    after, _ = change(f"{other} server {{ {A_PLAIN} listen [::]:80; }}", "a.test")
+    assert "listen 443 ssl;" in after.removeprefix(other)
+    assert ("[::]:443" in after.removeprefix(other)) == bool(other_listen)
