@@ -162,7 +162,9 @@ def _loses_https(outcome: NameOutcome) -> bool:
 
 
 def _print_undo_effects(outcomes: Sequence[NameOutcome], rejections: Sequence[str]) -> None:
-    names = sorted({outcome.name for outcome in outcomes if _loses_https(outcome)})
+    lost = {(outcome.name, outcome.address[1]) for outcome in outcomes if _loses_https(outcome)}
+    remaining = {(outcome.name, outcome.address[1]) for outcome in outcomes if outcome.is_covered}
+    names = sorted({name for name, _ in lost - remaining})
     if names:
         print(f"\nHTTPS will no longer work for {format_truncated_name_list(names)}.")
     if rejections:

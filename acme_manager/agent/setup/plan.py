@@ -107,6 +107,7 @@ def plan_host_setup(
     )
     notes = [
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
+        *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm),
         *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
     ]

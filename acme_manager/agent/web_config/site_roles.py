@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
+from itertools import pairwise
 
 from acme_manager.agent.web_config.model import Directive, list_arguments
 
@@ -71,6 +72,12 @@ def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:
                 if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
                     return True
     return False
+
+
+def has_fixed_http_scheme(block: Directive) -> bool:
+    """Return True if a site tells its application that every request has come without TLS."""
+    words = [word.lower().replace("_", "-") for word in block.words]
+    return ("x-forwarded-proto", "http") in pairwise(words) or any(map(has_fixed_http_scheme, block.children))
 
 
 def _list_root_directives(server: Directive) -> Sequence[Directive]:

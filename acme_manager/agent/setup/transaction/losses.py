@@ -95,6 +95,8 @@ class VisitComparer:
         is_known = outcome.before == outcome.after or not outcome.after
         if after.fingerprints - planned - (before.fingerprints if is_known else set()):
             yield "the site serves another certificate than planned"
+        if outcome.gains_site and after.location.startswith("http://"):
+            yield f"the new HTTPS site redirects to {after.location}: change that redirect to https://"
         if outcome.gains_site or outcome.is_new_address or _is_planned_fallthrough(outcome):
             return
         if before.response != after.response:

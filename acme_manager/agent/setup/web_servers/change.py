@@ -105,6 +105,7 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     previous: Sequence[SiteCertificate] = ()
     outcomes: Sequence[NameOutcome] = ()
     left_out: Mapping[str, str] = {}  # why the user has to configure a name, by name
+    warnings: Sequence[str] = ()
 
     @property
     def served_files(self) -> frozenset[Path]:

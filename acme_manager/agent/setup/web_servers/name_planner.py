@@ -16,6 +16,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     group_by_address,
 )
 from acme_manager.agent.web_config.model import HTTPS_PORT
+from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
 
@@ -66,7 +67,13 @@ class NamePlanner:
                 edits.append(edit)
         previous = [certificate for edit in edits for certificate in edit.previous]
         pending = [edit for edit in edits if not edit.is_applied(self._new)]
-        return pending, WebServerConfigChange(edits=(), left_out=left_out, previous=previous)
+        warnings = [
+            f"Warning: the site in {edit.site.block.path} sets X-Forwarded-Proto to `http`, and will do so for HTTPS "
+            "requests too. Afterwards, set that header to the request's scheme."
+            for edit in pending
+            if edit.https_hosts and has_fixed_http_scheme(edit.site.block)
+        ]
+        return pending, WebServerConfigChange(edits=(), left_out=left_out, previous=previous, warnings=warnings)
 
     def _choose_sites(self, name: str) -> Sequence[EditableSite]:
         """Return the sites that need the certificate for a name. Raises WebServerRefused."""

@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
-REPLACE_ADVICE = "To switch to the wildcard, end the install command with `sudo sh -s -- -replace`"
+REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- -replace`"
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 
@@ -164,6 +164,8 @@ def _format_files(certificates: Sequence[SiteCertificate], new: SiteCertificate)
 def _format_mismatch_warning(outcome: NameOutcome) -> str:
     if outcome.name == UNKNOWN_NAME or (outcome.after and is_name_covered(outcome.after[0].names, outcome.name)):
         return ""
+    if outcome.before and not any(certificate.is_usable for certificate in outcome.before):
+        return ""  # clients already get errors
     if outcome.name.startswith("*"):
         return "\n    Warning: names below this wildcard get TLS errors, unless they have their own site."
     return "\n    Warning: clients will get TLS errors. If the name is in use, first give the name its own site."

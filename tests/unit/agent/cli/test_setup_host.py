@@ -644,3 +644,31 @@ def test_new_certificate_is_verified_only_after_the_site_is_edited(
 
     monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent)
     assert (setup("-yes")[0], runs) == (0, [(False, "new"), (True, "")])
+
+
+@pytest.mark.parametrize(
+    ("lines", "has_warning"),
+    [
+        ("location / { proxy_set_header X-Forwarded-Proto http; }", True),
+        ("location / { proxy_set_header X-Forwarded-Proto $scheme; }", False),
+        ("listen 443 ssl; ssl_certificate localhost.pem;", False),
+    ],
+)
+def test_plan_warns_only_about_new_problems(setup: Setup, nginx_site: Path, lines: str, *, has_warning: bool) -> None:
+    write_certificate(nginx_site.with_name("localhost.pem"), "ECDSA", ["localhost"])
+    nginx_site.write_text(f"server {{ listen 80; server_name a.test; {lines} }}\n")
+    assert ("Warning" in setup("-dry-run")[1]) == has_warning
+
+
+def test_undo_does_not_list_a_name_that_keeps_https_at_another_address(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    write_certificate(tmp_path / "b.pem", "ECDSA", ["b.test"])
+    nginx_site.write_text(
+        "server { listen 127.0.0.2:443 ssl; server_name b.test; ssl_certificate b.pem; }\n"
+        "server { listen 127.0.0.3:80; server_name a.test; }\n"
+    )
+    write_certificate(offer(monkeypatch, tmp_path, "new", "ECDSA"), "ECDSA", ["a.test", "b.test"])
+    assert setup("-yes")[0] == 0
+    assert "HTTPS will no longer work for a.test.\n" in setup("-undo", "-dry-run")[1]
