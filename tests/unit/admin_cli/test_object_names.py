@@ -22,6 +22,7 @@ UNWANTED_WORDS = re.compile(r"owner|\bteam\b|leader|default/|'default'", re.IGNO
 NAME_BY_PLACEHOLDER = {"CERTIFICATE": DOMAIN, "HOST": HOST, "ENDPOINT": f"{DOMAIN}:8443", "TOKEN": "ci"}
 REQUIRED_OPTIONS = {
     "certificate automate": "--to test",
+    "certificate forget-copy": "--place NAS",
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
     "endpoint add-certificate": "--no-wait",
