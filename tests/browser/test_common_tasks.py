@@ -263,7 +263,7 @@ def test_failed_request_is_corrected_in_its_form(anna: BrowserUser) -> None:
     assert anna.clicks() == 1
 
 
-def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
+def test_owner_gets_certificate_and_key_for_nginx_in_five_clicks(
     new_person: NewPerson, office: ServerThread[Server]
 ) -> None:
     alice = new_person(office.value.url)
@@ -278,13 +278,12 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     page.locator("#download-menu summary").click()
     entries = page.locator("#download-menu .menu-body").locator("a, button")
     assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1
-    for role, name, kind in (
-        ("link", "Certificate and chain", "CERTIFICATE"),
-        ("button", "Private key", "PRIVATE KEY"),
-    ):
-        file = alice.download(page.get_by_role(role, name=name))
-        assert f"-----BEGIN {kind}" in file.path().read_text()
-    assert alice.clicks() == 4
+    chain = alice.download(page.get_by_role("link", name=re.compile("^Certificate and chain")))
+    assert "-----BEGIN CERTIFICATE" in chain.path().read_text()
+    page.get_by_role("link", name="Private key").click()  # the form asks where the key goes
+    key = alice.download(page.get_by_role("button", name="Download"))
+    assert "-----BEGIN PRIVATE KEY" in key.path().read_text()
+    assert alice.clicks() == 5
 
 
 def test_form_for_the_first_receiver_is_two_clicks_away(anna: BrowserUser) -> None:

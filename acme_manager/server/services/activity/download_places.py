@@ -70,7 +70,8 @@ class DownloadPlaces:
         return [record for record in records if record.certificate_uid == certificate.ref.uid]
 
     def require_capacity(self, certificate: Certificate, place: str) -> None:
-        """Raise Conflict if a download for a place would not be recorded."""
+        """Raise Conflict or Unavailable if a download for a place would not be recorded."""
+        self._records.require_loaded()
         if not self._records.is_supported:
             raise Conflict(
                 "the place of a download can't be recorded while some nodes run an older release: upgrade all nodes "
