@@ -5,12 +5,16 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 import msgspec
 
 from acme_manager.agent.setup.plan import HostSetupPlan
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
+from acme_manager.agent.web_config.model import ANY_ADDRESS
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+
+_IPV6_NOTE = ", but IPv6 clients get another site. If the name has an AAAA record, make its site listen on IPv6 too."
 
 
 class NameStatus(enum.StrEnum):
@@ -48,7 +52,7 @@ def list_name_results(plan: HostSetupPlan, confirmed: Collection[NameOutcome]) -
     new = plan.certificate
     outcomes_by_name = defaultdict(list)
     for outcome in plan.change.outcomes:
-        if new.match(outcome.name):
+        if new.match(outcome.name) and outcome.reaches_site:
             outcomes_by_name[outcome.name].append(outcome)
     names = dict.fromkeys([*new.names, *plan.change.left_out])
     names |= dict.fromkeys(name for name, outcomes in outcomes_by_name.items() if outcomes[0].is_configured)
@@ -72,6 +76,7 @@ def _judge_name(
     new = plan.certificate
     if name in plan.change.left_out:
         return _build_unserved_result(name, plan.change.left_out[name], server)
+    ipv6_note = _IPV6_NOTE if _is_missing_over_ipv6(outcomes, new.file) else ""
     outcomes = [outcome for outcome in outcomes if outcome.has_tls and outcome.has_own_site] or outcomes
     for outcome in outcomes:
         exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
@@ -80,7 +85,7 @@ def _judge_name(
     ports = sorted({outcome.address[1] for outcome in outcomes if outcome in confirmed})
     if ports:
         label = "port" if len(ports) == 1 else "ports"
-        return NameResult(name, NameStatus.SERVED, f" by {server} on {label} {', '.join(map(str, ports))}")
+        return NameResult(name, NameStatus.SERVED, f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}")
     planned_ports = {outcome.address[1] for outcome in outcomes if outcome.gets_file(new.file)}
     if planned_ports == {0}:
         details = ": the site is configured, but has no TCP port to connect to. Test the site from a client."
@@ -92,6 +97,15 @@ def _judge_name(
         if outcome.has_own_site and outcome.after:
             return _build_unserved_result(name, f"the configuration still selects {outcome.after[0].path}", server)
     return _build_unserved_result(name, "the name has no site of its own, either with TLS or on port 80", server)
+
+
+def _is_missing_over_ipv6(outcomes: Sequence[NameOutcome], file: Path) -> bool:
+    """Return True if a name gets a certificate only over IPv4, although the same port is open over IPv6."""
+    addresses = {outcome.address for outcome in outcomes if outcome.gets_file(file)}
+    if any(":" in host or host == ANY_ADDRESS for host, _ in addresses):
+        return False
+    ipv6_ports = {outcome.address[1] for outcome in outcomes if ":" in outcome.address[0]}
+    return any(port in ipv6_ports for _, port in addresses)
 
 
 def _build_unserved_result(name: str, reason: str, server: str) -> NameResult:

@@ -164,6 +164,8 @@ class SiteComparison:
                 loss = comparer.find_rejection(outcome)
             if not loss and self._installed and self._requires_new_certificate(outcome):
                 loss = comparer.find_serving_error(outcome, self._installed)
+            if not loss and self._installed:  # an undo may remove HTTPS together with the redirect
+                loss = comparer.find_dropped_redirect(outcome)
             if loss:
                 losses[outcome] = loss
         return losses

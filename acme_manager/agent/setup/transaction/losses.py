@@ -73,6 +73,19 @@ class VisitComparer:
                 )
         return ""
 
+    def find_dropped_redirect(self, outcome: NameOutcome) -> str:
+        """Return what clients get on port 80 in place of a redirect to HTTPS; empty if no redirect was dropped.
+
+        Once Caddy manages no certificate itself, a `:80` site takes precedence over Caddy's automatic redirects.
+        """
+        after = self._after[outcome]
+        if outcome.has_tls or after.location or not self._before[outcome].location.startswith("https://"):
+            return ""
+        return (
+            f"clients get {after.response} instead of the redirect to HTTPS. Add a site for http://{outcome.name} "
+            "that redirects to HTTPS"
+        )
+
     def find_serving_error(self, outcome: NameOutcome, installed: LeafCertificate) -> str:
         """Return why a name doesn't get the installed certificate with its chain; empty if the name gets both."""
         after = self._after[outcome]

@@ -180,7 +180,7 @@ class NamePlanner:
             )
             if is_caught or any(find_site(name) for find_site in self._tls_finders):
                 raise WebServerRefused(
-                    f"the site in {site.block.path} also has the name {name}, which another site serves over HTTPS"
+                    f"the site on port 80 in {site.block.path} also has the name {name}, which already has a TLS site"
                 )
         hosts = list(dict.fromkeys(host for host, _ in site.http_addresses))
         if self._https_defaults and not any(":" in host for host in self._https_defaults):

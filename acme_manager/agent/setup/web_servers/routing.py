@@ -26,6 +26,7 @@ class Listener(msgspec.Struct, frozen=True):
     names: frozenset[str]
     select_certificates: Callable[[str], Sequence[SiteCertificate]] = lambda _name: ()
     site_names: frozenset[str] = frozenset()  # without the names that only certificates have
+    reaches_site: Callable[[str], bool] = lambda _name: True
     has_tls: bool = True
     proxy_protocol: bool = False
 
@@ -44,6 +45,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     proxy_protocol: bool = False
     is_configured: bool = False  # a site has the name, at any address
     has_own_site: bool = False  # a site at this address has the name after the change
+    reaches_site: bool = True  # without any site, Caddy sends a matching certificate and an empty page
     is_new_address: bool = False
     gains_site: bool = False  # the name's site on port 80 gets this address
     loses_site: bool = False
@@ -89,6 +91,8 @@ def compare_listeners(
         names = {*listener.names, *previous.names, *new_names, *_complete_prefix_patterns(listener.names, new_names)}
         if address[1] == HTTPS_PORT:
             names |= plain_names
+        elif not known.has_tls:
+            names |= configured
         added_names = (listener.site_names - previous.site_names) & plain_names
         removed_names = previous.site_names - listener.site_names
         for name in sorted({*names, UNKNOWN_NAME}):
@@ -101,6 +105,7 @@ def compare_listeners(
                 proxy_protocol=known.proxy_protocol,
                 is_configured=name in configured,
                 has_own_site=name in listener.site_names,
+                reaches_site=listener.reaches_site(name),
                 is_new_address=previous is _NO_LISTENER,
                 gains_site=name in added_names,
                 loses_site=listener is _NO_LISTENER or name in removed_names,

@@ -86,6 +86,9 @@ def build_site_listeners(
         )
         return [new.read_certificate(file) for file in site.certificate_files] if site else []
 
+    def reaches_site(find_site: SiteFinder, default: EditableSite | None, name: str) -> bool:
+        return bool(default or find_site(name))
+
     listeners = {}
     for address, group in group_by_address(sites).items():
         site_names = frozenset(name for site in group for name in site.names)
@@ -97,8 +100,9 @@ def build_site_listeners(
         default = find_default_site(group, address)
         has_default = first_is_default or address in default.default_addresses
         names = site_names.union(*(_list_certificate_names(site, new) for site in group))
-        select = partial(select_certificates, index_sites(group), default if has_default else None)
-        listeners[address] = build_listener(names, select)
+        routes = (index_sites(group), default if has_default else None)
+        select = partial(select_certificates, *routes)
+        listeners[address] = build_listener(names, select, reaches_site=partial(reaches_site, *routes))
     return listeners
 
 

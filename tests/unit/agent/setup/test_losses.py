@@ -1,14 +1,16 @@
-"""Differences at a site that has just got TLS."""
+"""Redirects that differ after a change."""
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.losses import VisitComparer
 from acme_manager.agent.setup.transaction.visits import Visit
-from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.agent.setup.web_servers.routing import Listener, NameOutcome, compare_listeners
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
@@ -18,3 +20,25 @@ def test_redirect_back_to_plain_http_is_reported_without_a_rollback(scheme: str)
     comparer = VisitComparer({outcome: Visit()}, {outcome: after}, Mock(), {})
     assert not comparer.find_loss(outcome)
     assert any(comparer.list_differences(outcome)) == (scheme == "http")
+
+
+@pytest.mark.parametrize("is_undo", [False, True])
+@pytest.mark.parametrize("keeps_redirect", [False, True])
+async def test_dropped_redirect_to_https_is_a_loss_except_in_an_undo(
+    monkeypatch: pytest.MonkeyPatch, is_undo: bool, keeps_redirect: bool
+) -> None:
+    names = frozenset({"www.a.test"})
+    listeners = {("*", 443): Listener(names, site_names=names), ("*", 80): Listener(frozenset(), has_tls=False)}
+    outcomes = compare_listeners(listeners, listeners, ["*.a.test"])
+    plain_outcomes = [outcome for outcome in outcomes if outcome.name in names and not outcome.has_tls]
+    redirect = Visit(status=308, location="https://www.a.test/")
+    visits = [redirect, redirect if keeps_redirect else Visit(status=200)]
+    new_file = Path("new.pem")
+    monkeypatch.setattr(comparison, "visit_plain_site", AsyncMock(side_effect=visits))
+    monkeypatch.setattr(comparison, "read_configured_leaves", lambda _outcomes: {new_file: Mock()})
+    monkeypatch.setattr(comparison, "CertificateJudge", Mock())
+    monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", ())
+    sites = comparison.SiteComparison(plain_outcomes, (), Mock(), Mock(), new_file=None if is_undo else new_file)
+    await sites.record_baseline()
+    result = await sites.compare()
+    assert bool(result.losses) == (not is_undo and not keeps_redirect)
