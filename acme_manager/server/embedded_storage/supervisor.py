@@ -203,10 +203,9 @@ class OpenBaoSupervisor:
         if node.address is not None:
             folder.maintain_space_reserve()
         stored_marker = folder.data_marker
-        if stored_marker is not None:
-            require_compatible_openbao_version(stored_marker.version)
-            if not await keep_data_unless_superseded(node, stored_marker):
-                stored_marker = None
+        await require_compatible_openbao_version("" if stored_marker is None else stored_marker.version)
+        if stored_marker is not None and not await keep_data_unless_superseded(node, stored_marker):
+            stored_marker = None
         if stored_marker is None and node.may_have_peers:
             await join_or_create_storage(node)
             stored_marker = folder.data_marker

@@ -164,6 +164,7 @@ def test_config_check_warns_of_storage_that_this_host_can_not_run(
     config.write_text(re.sub("vault: {.*?}", "embedded: {path: storage}", CONFIG))
     monkeypatch.setenv("ACME_MANAGER_STORAGE_SECRET", b64encode(bytes(32)).decode())
     monkeypatch.setattr("acme_manager.server.embedded_storage.program.find_spec", lambda _: None)
+    monkeypatch.setattr("acme_manager.server.embedded_storage.program._SYSTEM_BINARY", "/nonexistent/bao")
     assert server.main(["-config-check"]) == 0
     output = capsys.readouterr()
     assert output.out == "config file is valid\n"
