@@ -1,6 +1,7 @@
 """Report shipped libraries that are vulnerable or unmaintained: `scripts/lock --audit`.
 
-OSV lists the vulnerabilities that PyPI and GitHub publish. Release dates come from the package index that pip uses.
+OSV lists the vulnerabilities of Python libraries, and of the Go modules in the binaries of OpenBao and lego.
+Release dates come from the package index that pip uses.
 """
 
 from __future__ import annotations
@@ -9,19 +10,23 @@ import re
 import ssl
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import sysconfig
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import httpx
 import trio
 
 from acme_manager.common.net.errors import describe_connection_error
 from acme_manager.common.util.clock import SystemClock
+from scripts.support.go_binaries import GO_PROGRAMS, OPENBAO, GoBinaryError
 
 _LOCKS = Path(__file__).parents[2] / "config/locks"
 _SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get
 _OSV_QUERY_URL = "https://api.osv.dev/v1/querybatch"
+_MAX_QUERIES_PER_REQUEST = 1000  # the limit of OSV
 _PYPI = "https://pypi.org/simple"
 _JSON = "application/vnd.pypi.simple.v1+json"
 _MAX_RELEASE_AGE = timedelta(days=730)
@@ -46,6 +51,19 @@ ACCEPTED = {
 """Libraries that may be without releases, and why."""
 
 
+class Release(NamedTuple):
+    """A version of a library, as OSV names it. `program` is the binary that contains a Go module."""
+
+    ecosystem: str
+    name: str
+    version: str
+    program: str = ""
+
+    def __str__(self) -> str:
+        location = f" in {self.program}" if self.program else ""
+        return f"{self.name} {self.version}{location}"
+
+
 def read_shipped_libraries() -> dict[str, set[str]]:
     """Return the libraries in our packages and images, with their versions."""
     versions: dict[str, set[str]] = {}
@@ -55,16 +73,35 @@ def read_shipped_libraries() -> dict[str, set[str]]:
     return versions
 
 
-async def find_vulnerabilities(client: httpx.AsyncClient, libraries: Mapping[str, set[str]]) -> list[str]:
-    """Return a line for each library version with known vulnerabilities. Sends a single request."""
-    releases = [(name, version) for name in sorted(libraries) for version in sorted(libraries[name])]
-    queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in releases]
-    results = _content(await client.post(_OSV_QUERY_URL, json={"queries": queries}))["results"]
-    return [
-        f"{name} {version}: " + ", ".join(f"https://osv.dev/{vulnerability['id']}" for vulnerability in result["vulns"])
-        for (name, version), result in zip(releases, results, strict=True)
-        if result.get("vulns")
+def read_shipped_go_modules() -> list[Release]:
+    """Return the modules in the binaries of this environment, which has the locked wheels. Raises GoBinaryError."""
+    site = Path(sysconfig.get_path("platlib"))
+    releases = []
+    for program in GO_PROGRAMS:
+        build = program.read_build(program.find_binary(site))
+        modules = set(build.modules)
+        if program is OPENBAO:  # earlier 2.x releases had no /v2 in their module path, so advisories may use either
+            modules.add(build.main._replace(path=program.repository))
+        releases += [Release("Go", path, version.removeprefix("v"), program.name) for path, version in sorted(modules)]
+    return releases
+
+
+async def find_vulnerabilities(client: httpx.AsyncClient, releases: Iterable[Release]) -> list[str]:
+    """Return a line for each release with known vulnerabilities."""
+    links_by_release: dict[Release, list[str]] = {release: [] for release in releases}
+    pending: list[tuple[Release, dict[str, Any]]] = [
+        (release, {"package": {"ecosystem": release.ecosystem, "name": release.name}, "version": release.version})
+        for release in links_by_release
     ]
+    while pending:
+        batch = pending[:_MAX_QUERIES_PER_REQUEST]
+        del pending[:_MAX_QUERIES_PER_REQUEST]
+        response = await client.post(_OSV_QUERY_URL, json={"queries": [query for _, query in batch]})
+        for (release, query), result in zip(batch, _content(response)["results"], strict=True):
+            links_by_release[release] += [f"https://osv.dev/{advisory['id']}" for advisory in result.get("vulns", [])]
+            if result.get("next_page_token"):
+                pending.append((release, {**query, "page_token": result["next_page_token"]}))
+    return [f"{release}: {', '.join(links)}" for release, links in links_by_release.items() if links]
 
 
 async def find_abandoned_libraries(
@@ -99,11 +136,17 @@ def _content(response: httpx.Response) -> dict:
 async def audit_libraries(client: httpx.AsyncClient, index: str, now: datetime) -> int:
     """Print the findings. Return 1 if there are any, 2 if a source could not be queried, and 0 otherwise."""
     libraries = read_shipped_libraries()
+    releases = [Release("PyPI", name, version) for name in sorted(libraries) for version in sorted(libraries[name])]
+    status = 0
+    try:
+        releases += read_shipped_go_modules()
+    except GoBinaryError as error:
+        print(f"Go modules: UNKNOWN, {error}")
+        status = 2
     checks: tuple[tuple[str, str, Callable[[], Awaitable[list[str]]]], ...] = (
-        ("known weaknesses", "api.osv.dev", lambda: find_vulnerabilities(client, libraries)),
+        ("known weaknesses", "api.osv.dev", lambda: find_vulnerabilities(client, releases)),
         ("abandoned libraries", "the index of pip", lambda: find_abandoned_libraries(client, index, libraries, now)),
     )
-    status = 0
     for subject, source, run_check in checks:
         try:
             with trio.fail_after(_CHECK_TIMEOUT_SECONDS):

@@ -13,9 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.packages import check_glibc, check_programs, check_restore, debian, images
+from scripts.packages import check_glibc, check_programs, check_restore, debian, go_sbom, images
 from scripts.packages.release import LOCAL_DIST, print_build_step
 from scripts.packages.system import SUITES, DebianContainer, Failed, boot_container
+from scripts.support.go_binaries import OPENBAO
 from scripts.support.markdown_pages import blocks
 
 ROOT = Path(__file__).parents[2]
@@ -193,6 +194,8 @@ def check_local_build() -> None:
     if set(packages) != {"server", "openbao", "lego", "client-packages"}:
         raise Failed(f"--local builds the wrong packages: {sorted(packages)}")
     del packages["client-packages"]  # a release can have the agent for more architectures
+    if not go_sbom.is_built_from_wheel(DIST, OPENBAO, images.get_native_architecture()):
+        del packages["openbao"]  # the release was built with --openbao
     for package in packages.values():
         if debian.compute_content_digest(package) != debian.compute_content_digest(DIST / package.name):
             raise Failed(f"{package.name} from --local differs from the release's package")

@@ -19,9 +19,11 @@ from tempfile import TemporaryDirectory, mkdtemp
 
 import msgspec
 
-from scripts.packages import collection, containers, debian, images, repository, rpm, versions, wheels
+from scripts.packages import collection, containers, debian, go_sbom, images, repository, rpm, versions, wheels
 from scripts.packages.builder import AGENT, DEBIAN, FORMATS, PROGRAMS, SERVER, PackageBuilder, Program
+from scripts.packages.openbao_archives import OpenBaoArchiveError, OpenBaoArchives, unpack_archives
 from scripts.packages.wheels import MACHINES, WheelConflictError
+from scripts.support.go_binaries import GO_PROGRAMS, GoBinaryError, GoProgram
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
@@ -49,6 +51,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
     parser.add_argument("--architecture", choices=[*MACHINES], action="append", help="default: all")
     parser.add_argument("--sign", metavar="KEY", help="sign packages, repositories and checksums with this key of gpg")
+    parser.add_argument(
+        "--openbao",
+        nargs=2,
+        metavar=("ARCHIVE", "SHA256"),
+        action="append",
+        default=[],
+        help="take OpenBao from an official release archive instead of the wheel; once for each architecture. "
+        "A relative path starts at the top of the checkout",
+    )
     parts = parser.add_mutually_exclusive_group()
     parts.add_argument(
         "--local",
@@ -68,27 +79,32 @@ def main() -> None:
         parser.error("only root can build images")
     if arguments.local and arguments.architecture:
         parser.error("--local builds for this machine's architecture: leave out --architecture or --local")
+    if arguments.agent and arguments.openbao:
+        parser.error("the agent's packages don't contain OpenBao: leave out --openbao or --agent")
     commit = run_git("rev-parse", "HEAD")
     if run_git("status", "--porcelain", "--untracked-files=no"):
         print(f"warning: uncommitted changes are not built, only the commit {commit[:8]}", file=sys.stderr)
     architectures = arguments.architecture or [*MACHINES]
+    if arguments.local or arguments.containers:
+        architectures = [images.get_native_architecture()]
     with TemporaryDirectory() as folder:
         work = Path(folder)
         (work / "libraries").mkdir()
         try:
+            openbao = unpack_archives(arguments.openbao, architectures, work)
             if arguments.local:
-                build_local_packages(LOCAL_DIST, commit, work, arguments.sign)
+                build_local_packages(LOCAL_DIST, commit, work, arguments.sign, openbao)
             elif arguments.agent:
                 build_agent(DIST / "agent", commit, work, arguments.sign)
             elif arguments.containers:
-                build_containers(DIST / "containers", commit, work, arguments.sign)
+                build_containers(DIST / "containers", commit, work, arguments.sign, openbao)
             else:
-                build_release(DIST, commit, architectures, work, arguments.sign)
-        except (WheelConflictError, subprocess.CalledProcessError) as error:
+                build_release(DIST, commit, architectures, work, arguments.sign, openbao)
+        except (WheelConflictError, GoBinaryError, OpenBaoArchiveError, subprocess.CalledProcessError) as error:
             sys.exit(f"no release: {error}")
 
 
-def build_local_packages(out: Path, commit: str, work: Path, key: str | None) -> None:
+def build_local_packages(out: Path, commit: str, work: Path, key: str | None, openbao: OpenBaoArchives) -> None:
     """Build the four Debian packages of a server for this architecture, once.
 
     The agent is built as an RPM too, so that the server can enroll hosts of all distributions.
@@ -96,10 +112,10 @@ def build_local_packages(out: Path, commit: str, work: Path, key: str | None) ->
     architecture = images.get_native_architecture()
     print_build_step("[1/5] build the wheel and the manual")
     agent_builder = prepare_package_builder(work / "packages", commit, work, compressed=True)
-    builder = msgspec.structs.replace(agent_builder, formats=DEBIAN)
+    builder = msgspec.structs.replace(agent_builder, formats=DEBIAN, openbao_archives=openbao)
     print_build_step("[2/5] download the server's libraries, and build its package")
     builder.program(SERVER, architecture)
-    print_build_step("[3/5] download OpenBao, and build its package")
+    print_build_step("[3/5] build OpenBao's package")
     builder.build_openbao_package(architecture)
     print_build_step("[4/5] download lego, and build its package")
     builder.build_lego_package(architecture)
@@ -145,7 +161,7 @@ def build_debian_packages(out: Path, commit: str) -> None:
     create_package_repository(out, commit, key=None)
 
 
-def build_containers(out: Path, commit: str, work: Path, key: str | None) -> None:
+def build_containers(out: Path, commit: str, work: Path, key: str | None, openbao: OpenBaoArchives) -> None:
     """Build the images and the chart once. The server's images offer agent packages only for this architecture."""
     architecture = images.get_native_architecture()
     base = work / "base.tar"
@@ -154,7 +170,7 @@ def build_containers(out: Path, commit: str, work: Path, key: str | None) -> Non
     print_build_step("build the packages that go into the images")
     builder = prepare_package_builder(work / "packages", commit, work, compressed=True)
     builder.program(AGENT, architecture)
-    intermediate_builder = msgspec.structs.replace(builder, compressed=False, formats=DEBIAN)
+    intermediate_builder = msgspec.structs.replace(builder, compressed=False, formats=DEBIAN, openbao_archives=openbao)
     intermediate_builder.program(SERVER, architecture)
     intermediate_builder.build_openbao_package(architecture)
     intermediate_builder.build_lego_package(architecture)
@@ -169,7 +185,9 @@ def build_containers(out: Path, commit: str, work: Path, key: str | None) -> Non
     print_file_sizes(sorted(out.iterdir()))
 
 
-def build_release(out: Path, commit: str, architectures: Sequence[str], work: Path, key: str | None) -> None:
+def build_release(
+    out: Path, commit: str, architectures: Sequence[str], work: Path, key: str | None, openbao: OpenBaoArchives
+) -> None:
     """Build everything twice, compare the builds, then add the repositories, SBOMs and checksums."""
     shutil.rmtree(out, ignore_errors=True)
     base = work / "base.tar" if os.geteuid() == 0 and images.get_native_architecture() in architectures else None
@@ -177,9 +195,9 @@ def build_release(out: Path, commit: str, architectures: Sequence[str], work: Pa
     if base:
         print_build_step("download Debian's files for the images")
         images.download_debian_base(base)
-    builder, layers = build_artifacts(out, commit, architectures, base, work, compressed=True)
+    builder, layers = build_artifacts(out, commit, architectures, base, work, openbao, compressed=True)
     print_build_step("build everything again, to compare")
-    _, second_layers = build_artifacts(work / "again", commit, architectures, base, work, compressed=False)
+    _, second_layers = build_artifacts(work / "again", commit, architectures, base, work, openbao, compressed=False)
     first_digests = compute_content_digests(out, layers)
     second_digests = compute_content_digests(work / "again", second_layers)
     different = dict(first_digests.items() ^ second_digests.items())
@@ -233,10 +251,18 @@ def create_package_repository(folder: Path, commit: str, key: str | None) -> Non
 
 
 def build_artifacts(
-    out: Path, commit: str, architectures: Sequence[str], base: Path | None, work: Path, *, compressed: bool
+    out: Path,
+    commit: str,
+    architectures: Sequence[str],
+    base: Path | None,
+    work: Path,
+    openbao: OpenBaoArchives,
+    *,
+    compressed: bool,
 ) -> tuple[PackageBuilder, containers.Layers]:
     """Build all artifacts that are compared: files in `out`, and the layers of the images if `base` is given."""
     builder = prepare_package_builder(out, commit, work, compressed=compressed)
+    builder = msgspec.structs.replace(builder, openbao_archives=openbao)
     builder.build_cli()
     for architecture in architectures:
         print_build_step(f"build the packages for {architecture}")
@@ -292,7 +318,22 @@ def write_sboms_and_licences(out: Path) -> None:
         licences = dict(entry for bill in pool.map(partial(_write_sbom, out), PROGRAMS) for entry in bill.items())
     if unwanted := [name for name, licence in licences.items() if not any(allowed in licence for allowed in LICENCES)]:
         sys.exit(f"no release: the licence of {', '.join(unwanted)} is not among those in {__file__}")
+    for program in GO_PROGRAMS:
+        licences |= extract_go_sboms(out, program)
     (out / "LICENCES").write_text("".join(f"{name}: {licence}\n" for name, licence in sorted(licences.items())))
+
+
+def extract_go_sboms(out: Path, program: GoProgram) -> dict[str, str]:
+    """Copy the SBOM out of the program's package for each architecture. Return the licences by name and version."""
+    licences: dict[str, str] = {}
+    for package in sorted(out.glob(f"{program.package}_*.deb")):
+        architecture = package.stem.rpartition("_")[2]
+        with TemporaryDirectory() as unpacked:
+            subprocess.run(["dpkg-deb", "--extract", package, unpacked], check=True)
+            sbom = Path(unpacked, "usr/share", program.package, go_sbom.SBOM_FILE).read_bytes()
+        go_sbom.locate_release_sbom(out, program, architecture).write_bytes(sbom)
+        licences |= go_sbom.list_licences(json.loads(sbom)["components"])
+    return licences
 
 
 def _write_sbom(out: Path, program: Program) -> dict[str, str]:
