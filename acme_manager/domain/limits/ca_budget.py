@@ -5,6 +5,7 @@ Each token bucket is stored as a single time: when it is full again.
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -113,6 +114,27 @@ class PlannedOrder(msgspec.Struct, frozen=True, kw_only=True):
     expires: datetime | None = None
 
 
+class Pacing(enum.Enum):
+    """What an order waits for. Each level includes the levels before it."""
+
+    REQUESTED = enum.auto()
+    """Configured limits, and the CA's retry time for exactly these names.
+
+    Only the CA knows whether a refusal applies to other names. Let's Encrypt exempts every set of names that it has
+    recently issued, to any account, from its limits per account and domain.
+    """
+    URGENT = enum.auto()
+    """The CA's retry time for the account, a domain or a name, so that automatic work does not flood the CA."""
+    SCHEDULED = enum.auto()
+    """Built-in limits, and pauses whose length this server has estimated."""
+
+    def waits_for_pause(self, bucket: RateLimitBucket, *, estimated: bool) -> bool:
+        """Return True if an order waits for a pause of the bucket."""
+        if estimated:
+            return self is Pacing.SCHEDULED
+        return self is not Pacing.REQUESTED or bucket.kind is RateLimitKind.SET
+
+
 INTERACTIVE_RESERVE_SHARE = 0.1
 _MIN_SHORTENED_PAUSE = timedelta(minutes=1)
 _MAX_DELAY_FOR_RESERVED_TOKENS = timedelta(minutes=1)
@@ -125,7 +147,7 @@ def compute_order_delay(
     now: datetime,
     reserved: Mapping[RateLimitBucket, int] | None = None,
     *,
-    with_estimates: bool = True,
+    pacing: Pacing = Pacing.SCHEDULED,
 ) -> tuple[timedelta, str]:
     """Return how long until an order fits the limits and the CA's pauses, and the reason; empty without a delay.
 
@@ -140,7 +162,7 @@ def compute_order_delay(
         ledger,
         can_wait=order.can_wait,
         expires=order.expires,
-        with_estimates=with_estimates,
+        pacing=pacing,
     )
     delay, reason = compute_delay(dict.fromkeys(buckets, 1), now)
     if delay or not reserved:
@@ -217,18 +239,18 @@ def compute_batch_delay(
     *,
     can_wait: bool = True,
     expires: datetime | None = None,
-    with_estimates: bool = True,
+    pacing: Pacing = Pacing.SCHEDULED,
 ) -> tuple[timedelta, str]:
     """Return how long until a CA has accepted all orders, which are counted by bucket, and the reason for the delay."""
     delay = timedelta()
     reason = ""
-    if not with_estimates:
+    if pacing is not Pacing.SCHEDULED:
         limits = limits.without_estimates()
     for bucket, count in orders.items():
         pause_left = _compute_pause_left(ledger, bucket, expires, now)
         if pause_left > delay:
             estimated = ledger.get(bucket.pause_estimate_key) == ledger[bucket.pause_key]
-            if with_estimates or not estimated:
+            if pacing.waits_for_pause(bucket, estimated=estimated):
                 delay = pause_left
                 reason = bucket.describe_pause(estimated=estimated)
         limit = limits.get_limit(bucket.kind)

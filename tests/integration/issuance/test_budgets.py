@@ -60,17 +60,18 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         assert re.fullmatch(r"rate limited until [\d-]{10} \d\d:\d\d UTC", until)
         order_count = proxy.count("POST /order-plz")
         proxy.heal()
-        paused = await order("c.example.test", "four")
+        paused = await order("b.example.test", "four")
         assert paused.json()["detail"].startswith(until)
-        assert "the CA asked this server to wait before ordering again (example.test)" in paused.json()["detail"]
+        assert "the CA asked this server to wait before ordering again (b.example.test)" in paused.json()["detail"]
         assert proxy.count("POST /order-plz") == order_count
+        assert (await order("c.example.test", "exempt")).status_code == 201
         assert (await order("www.example.org", "five")).status_code == 201
 
         (owner_view,) = (await client.get("/api/v1/issuers")).json()
         assert "paused" not in owner_view or not owner_view["paused"]
         assert not any("about" in budget for budget in owner_view["budget"])  # they may be another owner's
         (admin_view,) = (await client.get("/api/v1/issuers", headers=AS_ADMINISTRATOR)).json()
-        assert [pause["about"] for pause in admin_view["paused"]] == ["example.test"]
+        assert [pause["about"] for pause in admin_view["paused"]] == ["b.example.test", "example.test"]
         assert {None, "www.example.org", "www.example.test"} <= {budget.get("about") for budget in admin_view["budget"]}
         metrics = (await client.get("/metrics")).text
         assert 'acme_manager_issuer_budget_remaining{issuer="ca",limit="certificates_per_set"} 0.0' in metrics

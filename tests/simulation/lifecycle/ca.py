@@ -84,13 +84,13 @@ class SimulatedCa(MemoryCa):
         return CaOrder(url=url, status=AcmeStatus.PENDING)
 
     def _record_refusal(self, error: IssuerRateLimited, name: str, *, is_renewal: bool) -> None:
-        """Record the limit. Customers are not paced, so a limit that they share counts once for each retry time."""
+        """Record the limit. Customers are not paced, so their refusals count by name and retry time."""
         limit = self.limits.refusals[-1]
         if "exact set" in limit:  # each set has its own limit, but the message does not name the set
             limit = f"{limit}, for {name}"
         if not is_renewal and "failed authorizations" not in limit:
             retry_at = self.now() + timedelta(seconds=error.retry_after or 0)
-            limit = f"{limit}, until {retry_at:%Y-%m-%d %H:%M}"
+            limit = f"{limit}, for {name} until {retry_at:%Y-%m-%d %H:%M}"
         self.refused_limits.append(limit)
 
     async def find_order(self, url: str, request: OrderRequest, deadline: float) -> CaOrder | None:

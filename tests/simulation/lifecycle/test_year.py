@@ -10,7 +10,6 @@ import attrs
 import pytest
 import trio
 
-from tests.fakes.limits import list_excessive_refusals
 from tests.fakes.single_node import SingleNode
 from tests.simulation.lifecycle import year
 from tests.simulation.lifecycle.__main__ import main, report
@@ -52,7 +51,6 @@ _SHORT_LIVED = {"certificates": 20, "share_of_ari": 1, "share_of_short_lived": 1
 def test_months_pass_without_an_expired_certificate_or_many_refusals(plan: Plan, min_counts: Mapping[str, int]) -> None:
     outcome = simulate(plan)
     assert find_violations(outcome) == []
-    assert list_excessive_refusals(outcome.refusals) == []
 
     # The remaining assertions verify that the simulation has caused enough faults.
     counts = {

@@ -33,6 +33,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.services.alerts.forecasts import build_forecast
 from tests.fakes.clock import virtual_clock
+from tests.fakes.limits import MAX_REFUSALS_PER_LIMIT
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.simulation.lifecycle.ca import Period, SimulatedCa
@@ -223,8 +224,9 @@ class _Year:
             self._outcome.promises.append((at, until))
 
     async def _customer(self, member: Member, rng: Random) -> None:
-        """Asks for a certificate until there is one."""
+        """Asks for a certificate until there is one. Ignores the first retry times, which the server must enforce."""
         await trio.sleep(member.joins.total_seconds())
+        impatient_retries = MAX_REFUSALS_PER_LIMIT
         while True:
             try:
                 if self._leader is not None:
@@ -235,6 +237,9 @@ class _Year:
                 return
             except IssuerRateLimited as error:
                 pause = (error.retry_after or 0) + rng.uniform(0, 12 * 3600)
+                if impatient_retries:
+                    impatient_retries -= 1
+                    pause = 2.0
             except Unavailable as error:
                 pause = error.retry_after + rng.uniform(0, 600)
             except AcmeManagerError:

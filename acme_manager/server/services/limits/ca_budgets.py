@@ -1,7 +1,8 @@
 """Tracks the rate limit budgets of each CA, in the shared map so that the next leader continues from there.
 
 A ledger records only what the CA has done: accepted orders, issued certificates, failed validations and refusals. An
-order is refused here only for a limit that an operator has configured, or until the retry time of a CA's refusal.
+order is refused here only for a limit that an operator has configured, or until the retry time that the CA has given
+for the same set of names.
 
 The map lasts as long as any node runs. After all nodes have stopped, budgets start full.
 """
@@ -37,6 +38,7 @@ from acme_manager.domain.limits import ca_budget as budget
 from acme_manager.domain.limits.ca_budget import (
     ACCOUNT_BUCKET,
     BudgetLedger,
+    Pacing,
     PlannedOrder,
     RateLimitBucket,
     get_pause_end,
@@ -97,20 +99,24 @@ class CaRateLimitBudgets:
 
         The result includes estimates. Use it to warn and to pace scheduled work, but never to refuse an order.
         """
-        return self._compute_delay(issuer, order, with_estimates=True)
+        return self._compute_delay(issuer, order, Pacing.SCHEDULED)
+
+    def urgent_delay(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
+        """Like `forecast_delay`, but without estimates. Use the result to pace urgent automatic renewals."""
+        return self._compute_delay(issuer, order, Pacing.URGENT)
 
     def enforced_delay(self, issuer: str, order: PlannedOrder) -> tuple[float, str]:
-        """Like `forecast_delay`, but only for configured limits, and for retry times that the CA has given."""
-        return self._compute_delay(issuer, order, with_estimates=False)
+        """Like `forecast_delay`, but only for configured limits, and for the CA's retry time for the same names."""
+        return self._compute_delay(issuer, order, Pacing.REQUESTED)
 
-    def _compute_delay(self, issuer: str, order: PlannedOrder, *, with_estimates: bool) -> tuple[float, str]:
+    def _compute_delay(self, issuer: str, order: PlannedOrder, pacing: Pacing) -> tuple[float, str]:
         delay, reason = budget.compute_order_delay(
             self.get_limits(issuer),
             self.get_ledger(issuer),
             order,
             self._clock.now(),
             self._reserved_tokens.get(issuer),
-            with_estimates=with_estimates,
+            pacing=pacing,
         )
         return delay.total_seconds(), reason
 
@@ -221,6 +227,8 @@ class CaRateLimitBudgets:
                 error=str(error),
                 alerted_as="rate_limit",
             )
+            if not estimated:
+                buckets.extend(budget.iter_buckets_for_names(RateLimitKind.SET, names))
             self._write_if_leader(issuer, budget.record_ca_pause(buckets, seconds, now, estimated=estimated))
         elif error.problem is not None:
             failed = list_failed_identifiers(error.problem, names)

@@ -365,7 +365,7 @@ class PreflightChecker:
             return [PreflightResult(check="budget", ok=False, detail=detail, remedy=remedy)]
         seconds, limit = budgets.forecast_delay(issuer, order)
         if seconds:
-            detail = f"the CA may refuse the order, because this server has counted up to its rate limit of {limit}"
+            detail = f"the CA may refuse the order because of a rate limit: {limit}"
             remedy = f"if the CA refuses, wait until {budgets.format_wait_end(seconds)}, or use another issuer"
             return [PreflightResult(check="budget", ok=None, detail=detail, remedy=remedy)]
         return [PreflightResult(check="budget", ok=True, detail="the request is within the CA's known rate limits")]

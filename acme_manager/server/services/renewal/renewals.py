@@ -397,7 +397,7 @@ class RenewalScheduler:
             return self._budgets.forecast_delay(issuer, replace(order, can_wait=order.renewal))
         if self._settings.issuers[issuer].fallback:
             return 0.0, ""  # an order beyond the rate limits goes to a fallback issuer
-        return self._budgets.enforced_delay(issuer, order)
+        return self._budgets.urgent_delay(issuer, order)
 
     def _is_urgent(self, certificate: Certificate, now: datetime) -> bool:
         """Return True if a certificate expires soon, is unusable, may be revoked, or has a key that may have leaked."""

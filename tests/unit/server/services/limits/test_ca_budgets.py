@@ -378,3 +378,22 @@ def test_pause_refuses_a_requested_order_only_if_the_ca_gave_the_time(node: Node
     node.refused("a.example", error=rate_limit_error("slow down", 60.0))
     with pytest.raises(BudgetSpent, match="the CA asked"):
         node.order("a.example")
+
+
+@pytest.mark.parametrize(
+    "detail",
+    [
+        "too many new orders (300) from this account",
+        'too many certificates (50) already issued for "example.com"',
+        'too many failed authorizations (5) for "a.example.com"',
+    ],
+)
+def test_retry_time_blocks_only_the_refused_names_and_paces_automatic_work(node: Node, detail: str) -> None:
+    node.refused("a.example.com", "b.example.com", error=rate_limit_error(detail, HOUR))
+    node.order("a.example.com")
+    assert node.wait("a.example.com")[0] == HOUR
+    assert node.budgets.urgent_delay("le", order("a.example.com"))[0] == HOUR
+    with pytest.raises(BudgetSpent, match="the CA asked"):
+        node.order("b.example.com", "a.example.com")
+    node.clock.forward(HOUR)
+    node.order("b.example.com", "a.example.com")

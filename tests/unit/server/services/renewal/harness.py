@@ -52,7 +52,7 @@ class FakeBudget:
         self.query_count += 1
         return self.full
 
-    enforced_delay = forecast_delay
+    urgent_delay = forecast_delay
 
     def reserve(self, _key: str, _issuer: str, _planned_order: PlannedOrder) -> None:
         """Reserve nothing: the test decides the delay."""
