@@ -160,15 +160,27 @@ def build_chain(
 def _select_served_certificates(
     path: Sequence[x509.Certificate], available: Sequence[x509.Certificate], now: datetime
 ) -> Sequence[x509.Certificate]:
-    """Drop the root, unless the chain file would be empty. Add a cross-signed root, which older clients need."""
+    """Drop the root, unless the chain file would be empty. Add the cross-signed roots, which older clients need."""
     if len(path) <= 2 or not is_self_issued(path[-1]):
         return path
-    served = path[:-1]
-    for ca in available:
-        is_valid = ca.not_valid_before_utc <= now < ca.not_valid_after_utc
-        if is_valid and not is_self_issued(ca) and is_issued_by(served[-1], ca):
-            return [*served, ca]
-    return served
+    served = list(path[:-1])
+    candidates = [ca for ca in available if ca.not_valid_before_utc <= now < ca.not_valid_after_utc]
+    while True:
+        cross_certificate = _find_cross_certificate(served, candidates)
+        if cross_certificate is None:
+            return served
+        served.append(cross_certificate)
+
+
+def _find_cross_certificate(
+    chain: Sequence[x509.Certificate], candidates: Iterable[x509.Certificate]
+) -> x509.Certificate | None:
+    """Return a certificate that leads from a chain's root to a further root. Two roots may have signed each other."""
+    reached_issuers = {certificate.issuer for certificate in chain}
+    for ca in candidates:
+        if ca.issuer not in reached_issuers and is_issued_by(chain[-1], ca):
+            return ca
+    return None
 
 
 def _quote(name: x509.Name) -> str:

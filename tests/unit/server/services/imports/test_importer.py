@@ -117,6 +117,17 @@ async def test_cross_signed_root_is_served_and_a_repeated_import_is_no_renewal()
         assert "renewal_count" not in stored
 
 
+async def test_all_cross_certificates_are_served_in_order_and_without_a_cycle():
+    async with open_buyer() as buyer:
+        older_root = make_ca("Older Root", make_ca("Oldest Root"))
+        cross_signed = make_ca("Offline Root", older_root, key=ROOT.key).certificate
+        reverse = make_ca("Older Root", ROOT, key=older_root.key).certificate
+        cross_certificates = to_pem(reverse, older_root.certificate, cross_signed).encode()
+        await buyer.upload(OWN_KEY, cross_certificates, CA_BUNDLE, sign_csr(OWN_CSR))
+        stored = await buyer.fetch()
+        assert stored["ca_issuer"] == to_pem(INTERMEDIATE.certificate, cross_signed, older_root.certificate)
+
+
 async def test_client_certificate_without_a_domain_can_be_renewed_deleted_and_restored():
     async with open_buyer() as buyer:
         await buyer.get_csr(domain="partner-17", subject="CN=Partner 17")
