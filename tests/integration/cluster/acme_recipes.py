@@ -264,7 +264,7 @@ class Recipes:
 def _caddy(host: Host) -> AbstractAsyncContextManager[Program]:
     file = host.folder / "etc/caddy/Caddyfile"
     here = f"{{\n\tadmin off\n\tdefault_bind {LOOPBACK}\n\thttp_port {free_port()}\n\thttps_port {free_port()}\n"
-    file.write_text(file.read_text().replace("{\n", here, 1))
+    file.write_text(here + "}\n" + file.read_text())
     return host.running("caddy", "run", "--config", "/etc/caddy/Caddyfile")
 
 
