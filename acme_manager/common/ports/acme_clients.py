@@ -56,6 +56,9 @@ class AcmeClientQueries(Protocol):
     def is_client_disconnected(self, order_id: str) -> bool:
         """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""
 
+    def get_renewal_loops(self) -> Mapping[str, str]:
+        """Return the address of a client that renews in a loop, by the key of the certificate."""
+
     def count_accounts_awaiting_approval(self) -> int:
         """Return how many accounts wait for an administrator's approval; 0 if the ACME server is disabled."""
 

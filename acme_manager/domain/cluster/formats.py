@@ -116,6 +116,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 33 | copies of revoked certificates have `revoked_at`; older nodes would drop the field when they merge a restore |
 | 33 | the review of a restore has `is_after_rollback`; older leaders would drop the field |
 | 33 | problems of endpoints have `addresses` and `advice_key`; older leaders would drop both |
+| 33 | the shared map counts the early renewals of ACME clients; older leaders would never remove the counts |
 | 33 | downloads have a `key_copy`, and the places of manual downloads are stored; older leaders would drop both |
 """
 
@@ -204,6 +205,7 @@ REVOCATION_TIMES = 33
 ROLLBACK_REVIEWS = 33
 DOWNLOADED_COPIES = 33
 ENDPOINT_PROBLEM_DETAILS = 33
+RENEWAL_LOOPS = 33
 NEWEST = 33
 
 RECORD_OWNER = ".acme-manager"

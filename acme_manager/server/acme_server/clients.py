@@ -19,6 +19,7 @@ from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.acme_server.orders import AcmeOrderTable
 from acme_manager.server.acme_server.problems import AcmeProblem
 from acme_manager.server.acme_server.records import AcmeAccount, AcmeAccountStatus, LastKnownCaMetadata
+from acme_manager.server.acme_server.renewal_loops import RenewalLoopGuard
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -44,6 +45,7 @@ class AcmeClientRegistry(AcmeClientAdministration):
         self._settings = deps.settings
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
+        self.renewal_loops = RenewalLoopGuard(deps)
         self.ca_metadata = deps.collections.open(ACME_CA_METADATA)
         self.authorize_account: Callable[[AcmeAccount], Token] | None = None  # the ACME server sets its own check
         self.detect_changed_account: Callable[[Certificate], Awaitable[bool]] | None = None  # set by the ACME server
@@ -99,6 +101,10 @@ class AcmeClientRegistry(AcmeClientAdministration):
     def is_client_disconnected(self, order_id: str) -> bool:
         server_enabled = bool(self._settings.config.acme_server.url)
         return server_enabled and self.orders.has_lost_client(order_id)
+
+    @override
+    def get_renewal_loops(self) -> Mapping[str, str]:
+        return self.renewal_loops.get_loops()
 
     @override
     def count_accounts_awaiting_approval(self) -> int:

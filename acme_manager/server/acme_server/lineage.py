@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import chain, count
@@ -171,14 +171,7 @@ class CertificateNameResolver:
         order = AcmeClientOrderIdentity(
             account=account.id, names=requested_names, key=key_type, replaces=extract_serial_from_ari_id(replaces)
         )
-        hash_matches = sorted(
-            await self._by_owner_and_names.get_all(hash((account.owner, requested_names))), key=attrgetter("key")
-        )
-        candidates = [
-            certificate
-            for certificate in hash_matches
-            if certificate.name and _get_owner_and_names(certificate) == (account.owner, requested_names)
-        ]
+        candidates = await self._list_with_names(account.owner, requested_names)
         replaced = await self.serials.find_by_ari_id(replaces)
         renewed = find_record_renewed_by_order(order, candidates, replaced, to_unix_milliseconds(self.clock.now()))
         if renewed is not None and renewed.name:
@@ -197,6 +190,20 @@ class CertificateNameResolver:
             for name in candidate_names
             if state.certificates.get(CertificateId(account.owner, name=name).key) is None
         )
+
+    async def find_newest_certificate(self, account: AcmeAccount, names: Iterable[str]) -> Certificate | None:
+        """Return the account's last issued certificate with exactly these names, of any key type."""
+        candidates = await self._list_with_names(account.owner, frozenset(names))
+        of_account = (certificate for certificate in candidates if certificate.acme_account == account.id)
+        return max(of_account, key=attrgetter("issued_at"), default=None)
+
+    async def _list_with_names(self, owner: str, names: frozenset[str]) -> list[Certificate]:
+        hash_matches = sorted(await self._by_owner_and_names.get_all(hash((owner, names))), key=attrgetter("key"))
+        return [
+            certificate
+            for certificate in hash_matches
+            if certificate.name and _get_owner_and_names(certificate) == (owner, names)
+        ]
 
     async def _is_same_client_with_new_account(
         self, certificate: Certificate, account: AcmeAccount, client: str, address: str

@@ -65,6 +65,7 @@ from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sanitize import normalize_pasted_csr
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.acme_server import order_limits
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore, build_not_approved_problem
 from acme_manager.server.acme_server.ca_metadata import CA_QUERY_TIMEOUT_SECONDS, CaMetadataSource
 from acme_manager.server.acme_server.jws import decode_base64url, public_key_to_canonical_jwk
@@ -90,6 +91,7 @@ from acme_manager.server.acme_server.records import (
     get_expiry_milliseconds,
     hash_csr_content,
 )
+from acme_manager.server.acme_server.renewal_loops import RenewalLoopGuard
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.server.services.state.state import ClusterState
@@ -98,10 +100,6 @@ from acme_manager.server.services.wiring import Services
 _log = structlog.get_logger(__name__)
 
 MAX_NAMES_PER_ORDER = 100
-_MAX_RATE_LIMIT_WAIT_SECONDS = 60.0  # an order that would wait longer is rejected
-_MAX_OPEN_ORDERS_PER_ACCOUNT = 300
-_MAX_OPEN_NAMES_PER_OWNER = 50_000  # every node holds the orders in memory, and a token can have thousands of accounts
-_OPEN_STATUSES = (AcmeOrderStatus.READY, AcmeOrderStatus.PROCESSING)
 _RETRY_TIMEOUT_SECONDS = 300.0  # while a CA or storage is unavailable: clients wait no longer
 _CLIENT_POLL_TIMEOUT_SECONDS = 30.0  # a waiting client polls its order within this time
 _MIN_RETRY_DELAY_SECONDS = 1.0
@@ -130,6 +128,7 @@ class AcmeOrderService:
     orders: AcmeOrderTable
     name_resolver: CertificateNameResolver
     ca_metadata: CaMetadataSource
+    renewal_loops: RenewalLoopGuard
 
     def require_authorized_token(self, account: AcmeAccount, scope: Scope | None = None) -> Token:
         """Return an account's current token, if it permits ACME and `scope`. Raises AcmeProblem, StorageUnavailable."""
@@ -227,14 +226,7 @@ class AcmeOrderService:
         settings = self.services.settings
         issuer = issuer or settings.config.acme_server.issuer or settings.default_issuer_for(existing)
         self._check_token_restrictions(token, issuer, names)
-        open_orders = [other for other in self.orders.list_account_orders(account.id) if other.status in _OPEN_STATUSES]
-        if len(open_orders) >= _MAX_OPEN_ORDERS_PER_ACCOUNT:
-            raise AcmeProblem(
-                "rateLimited",
-                f"this account has reached the limit of {_MAX_OPEN_ORDERS_PER_ACCOUNT} open orders: finalize orders "
-                "or let them expire, then try again",
-                retry_after=600,
-            )
+        order_limits.check_open_orders(self.orders, account.id)
         ca_metadata = await self.ca_metadata.get_for_order(issuer)
         now = self.services.clock.now()
         if ca_metadata.profiles and profile and profile not in ca_metadata.profiles:
@@ -260,7 +252,8 @@ class AcmeOrderService:
         )
         self._authorize_certificate(token, certificate)
         await self._run_preflight_checks(token, certificate, ca_metadata)
-        self._check_open_names_limit(token.username, len(names))
+        newest = await self.name_resolver.find_newest_certificate(account, (identifier.value for identifier in names))
+        order_limits.check_open_names(self.orders, token.username, len(names))
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
             account=account.id,
@@ -275,6 +268,7 @@ class AcmeOrderService:
             client=client,
             created_at=to_unix_milliseconds(now),
         )
+        self.renewal_loops.admit_order(self.services, order, address, newest)
         self.orders.publish_order(order)
         return order
 
@@ -337,22 +331,6 @@ class AcmeOrderService:
                 raise AcmeProblem("unauthorized", str(error)) from error
             raise
 
-    def _check_open_names_limit(self, owner: str, added_names: int) -> None:
-        """Raise AcmeProblem if a new order would exceed the limit that all accounts of an owner share."""
-        key_prefix = f"{owner}/"
-        open_names = sum(
-            len(order.names)
-            for order in self.orders.records()
-            if order.status in _OPEN_STATUSES and order.certificate.startswith(key_prefix)
-        )
-        if open_names + added_names > _MAX_OPEN_NAMES_PER_OWNER:
-            raise AcmeProblem(
-                "rateLimited",
-                f"the owner '{owner}' has reached the limit of {_MAX_OPEN_NAMES_PER_OWNER} names in open orders: "
-                "finalize orders or let them expire, then try again",
-                retry_after=600,
-            )
-
     def _check_token_restrictions(self, token: Token, issuer: str, names: Sequence[Identifier]) -> None:
         """Raise AcmeProblem if the token does not allow the issuer or names, with a subproblem for each name."""
         if not allows_issuer(token.issuers, issuer):
@@ -382,15 +360,7 @@ class AcmeOrderService:
                 "rejectedIdentifier", f"the issuer '{issuer}' is not configured to validate these names: {error}"
             ) from error
         existing = self.state.certificates.get(certificate.id.key)
-        fetched = existing is None or any(
-            fetch.at >= existing.issued_at for fetch in self.services.activity.fetches.latest_fetches(existing.id)
-        )
-        try:
-            self.services.certificates.client_orders.check_rate_limits(caller, certificate, fetched=fetched)
-        except RateLimited as error:
-            if error.retry_after > _MAX_RATE_LIMIT_WAIT_SECONDS:
-                message = f"this server's own order limit is reached: {error}"
-                raise AcmeProblem("rateLimited", message, retry_after=error.retry_after) from error
+        order_limits.check_server_rate_limit(self.services, caller, certificate, existing)
         changes_issuer = existing is not None and (
             existing.moved_to or self.state.bulk_requirements_for(existing).move_to
         )
@@ -398,13 +368,7 @@ class AcmeOrderService:
             return  # another CA may issue the certificate
         await self._check_ca_available(issuer)
         order = self.state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
-        wait_seconds, reason = self.services.limits.budgets.enforced_delay(issuer, order)
-        if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
-            raise AcmeProblem(
-                "rateLimited",
-                f"the order would exceed a rate limit of the CA '{issuer}', try again later: {reason}",
-                retry_after=wait_seconds,
-            )
+        order_limits.check_ca_rate_limits(self.services, issuer, order)
         if ca_metadata.caa_identities and not order.renewal:
             verdicts = await evaluate_caa_for_names(self.services.preflight.dns.lookup, ca_metadata, names, solver.type)
             forbidden = [f"{name}: {verdict.reason}" for name, verdict in verdicts.items() if verdict.allowed is False]
@@ -555,8 +519,8 @@ class AcmeOrderProcessor:
                 await self._wait_for_concurrent_operation(order)
                 deadline = trio.current_time() + _RETRY_TIMEOUT_SECONDS
             except (RateLimited, IssuerRateLimited) as error:
-                wait_seconds = error.retry_after or _MAX_RATE_LIMIT_WAIT_SECONDS + 1
-                if wait_seconds > _MAX_RATE_LIMIT_WAIT_SECONDS:
+                wait_seconds = error.retry_after or order_limits.MAX_RATE_LIMIT_WAIT_SECONDS + 1
+                if wait_seconds > order_limits.MAX_RATE_LIMIT_WAIT_SECONDS:
                     raise
             except Unavailable as error:
                 wait_seconds = min(max(error.retry_after, _MIN_RETRY_DELAY_SECONDS), _MAX_RETRY_DELAY_SECONDS)

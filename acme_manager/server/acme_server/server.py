@@ -212,7 +212,10 @@ class AcmeServer:
         self.serials = CertificateSerialIndex(state, services.certificates.actions.get)
         self.name_resolver = CertificateNameResolver(self.serials, self.accounts, services.activity.fetches, self.clock)
         self.ca_metadata = CaMetadataSource(services, clients.ca_metadata)
-        self.order_service = AcmeOrderService(services, state, self.orders, self.name_resolver, self.ca_metadata)
+        self.renewal_loops = clients.renewal_loops
+        self.order_service = AcmeOrderService(
+            services, state, self.orders, self.name_resolver, self.ca_metadata, self.renewal_loops
+        )
         clients.authorize_account = self.order_service.require_authorized_token
         clients.detect_changed_account = self.name_resolver.has_client_changed_account
         self.revocations = AcmeRevocationHandler(services, self)
@@ -222,7 +225,7 @@ class AcmeServer:
     @contextmanager
     def subscribed(self) -> Iterator[None]:
         """Keep the accounts and orders up to date from the shared map while the block runs."""
-        with self.orders.subscribed():
+        with self.orders.subscribed(), self.renewal_loops.subscribed():
             yield
 
     async def clean_up_expired_records(self) -> None:
@@ -231,6 +234,7 @@ class AcmeServer:
         Raises the errors of AcmeClientAccountStore.clean_up_accounts, and of deleting a certificate.
         """
         self.orders.remove_expired_orders()
+        await self.renewal_loops.remove_expired_counts()
         self.ca_metadata.forget_removed_issuers()
         await self.superseded_cleaner.delete_superseded_certificates()
         await self.superseded_cleaner.delete_lapsed_certificates()

@@ -29,6 +29,7 @@ ROOT = Path(__file__).parents[4]
 FILES_THAT_CAUSE_ALERTS = (
     "unit/server/web/overview/test_alert_advice.py",
     "unit/server/web/overview/test_dashboard.py",
+    "unit/server/acme_server/test_renewal_loops.py",
     "unit/server/api/hosts/test_disconnects.py",
     "unit/server/api/issuers/test_issuer_settings.py",
     "unit/server/api/issuers/test_renewability.py",

@@ -95,7 +95,7 @@ async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyP
 
 
 async def test_accounts_of_an_owner_share_a_limit_for_open_orders(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.server.acme_server.ordering._MAX_OPEN_NAMES_PER_OWNER", 3)
+    monkeypatch.setattr("acme_manager.server.acme_server.order_limits._MAX_OPEN_NAMES_PER_OWNER", 3)
     async with open_acme_test_server() as server:
         first = await server.registered()
         second = await server.registered()

@@ -121,7 +121,7 @@ def test_temporary_error_has_no_final_type_even_for_an_unidentified_client(error
 
 
 async def test_no_client_gives_up_after_a_short_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.server.acme_server.ordering._MAX_OPEN_ORDERS_PER_ACCOUNT", 0)
+    monkeypatch.setattr("acme_manager.server.acme_server.order_limits._MAX_OPEN_ORDERS_PER_ACCOUNT", 0)
     async with open_acme_test_server() as server:
         for behavior in BEHAVIORS:
             client = await register_as(server, behavior.user_agent)

@@ -34,6 +34,7 @@ from acme_manager.server.acme_server.jws import decode_base64url
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.server.acme_server.helpers import (
+    Program,
     ari_id_of,
     bearer,
     leaf,
@@ -142,7 +143,8 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
             ((_, record),) = server.harness.state.certificates.items()
             assert (await server.http.delete(f"/api/v1/certificate/{record.name}", headers=headers)).status_code == 204
         elif record_change == "twelve renewals":
-            for _ in range(12):
+            for number in range(12):
+                client.http = Program(server.http, host=f"192.0.2.{number}")  # a single host would be in a loop
                 await client.certificate(WWW)
         else:
             names = [WWW, "a.example.com"] if record_change == "more names" else ["b.example.com"]
@@ -341,7 +343,10 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
 async def test_bulk_revocation_revokes_all_versions() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
-        chains = [(await client.certificate(WWW))[1] for _ in range(12)]
+        chains = []
+        for number in range(12):
+            client.http = Program(server.http, host=f"192.0.2.{number}")
+            chains.append((await client.certificate(WWW))[1])
         clock.at += timedelta(minutes=1)
         payload = OperationParams(all=True)
         await server.harness.operations.start_operation(BulkOperationKind.REVOKE, payload, "a test")

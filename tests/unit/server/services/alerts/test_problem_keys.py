@@ -58,6 +58,7 @@ RELEASED_KEYS = {
     "plain http",
     "question …",
     "renewal blocked",
+    "renewal loop … …",
     "restart",
     "restore review",
     "restored",
