@@ -366,13 +366,13 @@ def _summarize_ledger(limits: CaRateLimits, ledger: BudgetLedger, now: datetime)
             bucket = RateLimitBucket.from_key(key)
             if bucket and bucket.about:
                 low.append(_compute_bucket_level(bucket, limits, ledger, now))
-    pauses = list[Pause]()
+    pauses = set[Pause]()  # a name, and the set of only that name, are shown once
     for key in ledger:
         paused_bucket = RateLimitBucket.from_pause_key(key)
         if paused_bucket is not None:
             until = get_pause_end(ledger, paused_bucket, now)
             if until > now:
-                pauses.append(Pause(about=paused_bucket.display_name, until=until))
+                pauses.add(Pause(about=paused_bucket.display_name, until=until))
     return IssuerBudget(
         limits=limits,
         levels=(
