@@ -170,6 +170,12 @@ def forward_clock() -> MockClock:
     return virtual_clock(rate=1.0)
 
 
+@pytest.fixture
+def no_validation_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a test that runs in real time order through a mock of a hosted DNS provider without waiting a minute."""
+    monkeypatch.setattr("acme_manager.server.dns.validation_delay.HOSTED_DELAY_SECONDS", 0.0)
+
+
 @pytest.fixture(autouse=True)
 def restored_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Restore the logging configuration after each test, and keep loggers from caching it."""

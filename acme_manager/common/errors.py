@@ -526,6 +526,12 @@ class DomainValidationFailed(IssuanceFailed):
     """The CA has checked a challenge, and did not accept it. `problem` is the challenge's error."""
 
 
+class DnsRecordMissed(DomainValidationFailed):
+    """The CA has not found a TXT record that the propagation check had seen."""
+
+    runbook_key = "record missed"
+
+
 class AcmeClientLost(IssuanceFailed):
     """The ACME client for which the order was placed has not reconnected. The CA is not at fault."""
 
@@ -635,6 +641,10 @@ class DnsFailed(ChallengeFailed):
     def is_refusal(self) -> bool:
         """Whether the provider rejects the credentials or the zone, so that a retry is pointless."""
         return self.cause in {"credentials", "zone"}
+
+
+class DnsTestPostponed(Unavailable):
+    """A DNS test has spent its time waiting for orders, and says nothing about the credentials."""
 
 
 class DnsCredentialsMissing(DnsFailed):

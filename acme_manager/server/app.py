@@ -229,7 +229,7 @@ def make_issuer_pool(
             {},
             http_solver=responders.get_solver,
             dns_solver=methods.create_solver,
-            has_dns_credentials=solvers.has_credentials_for,
+            dns=solvers,
         ),
         open_configured_issuer,
         on_replaced=context.issuer_health.forget,

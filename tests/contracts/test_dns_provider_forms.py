@@ -1,20 +1,21 @@
 """The DNS provider contract for stored credentials: each form's fields against a mock of the provider's API.
 
 These tests go through the solver, because lego computes each value from a challenge and can't write arbitrary text.
+Changes reach the solver late, and the CA a minute later still. The clock skips these waits.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 
 import attrs
 import dns.tsig
 import pytest
 from prometheus_client import CollectorRegistry
+from trio.testing import MockClock
 
 from acme_manager.common.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.common.config.model import DnsConfig
@@ -25,6 +26,7 @@ from acme_manager.common.config.stored_dns_credentials import (
 )
 from acme_manager.common.errors import DnsFailed
 from acme_manager.common.ports.challenges import Challenge
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dev.zone import run_dev_nameserver
 from acme_manager.server.dns.metrics import DnsMetrics
@@ -36,6 +38,7 @@ from acme_manager.server.dns.registry import (
 )
 from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.dns.sources.lego import LegoProviderSource
+from tests.fakes.anycast import AnycastZone, WaitSkipper
 from tests.integration.dns.shipped import runner
 from tests.support.program import Address
 from tests.support.servers.dns_mocks.base import DnsApiMock, publish_txt
@@ -71,6 +74,8 @@ class Account:
     mock: DnsApiMock
     name_server: Address
     environ: Mapping[str, str]
+    anycast: AnycastZone
+    clock: MockClock
     dns_metrics: DnsMetrics = attrs.field(factory=lambda: DnsMetrics(CollectorRegistry()))
 
     def start_node(self, zone: str = ZONE, **changed_fields: str) -> DnsSolverFactory:
@@ -78,13 +83,32 @@ class Account:
         form = DnsCredentialsParams(
             provider=self.provider, zones=(zone,), fields={**self.mock.fields, **changed_fields}
         )
-        return DnsSolverFactory(
+        node = DnsSolverFactory(
             DnsConfig(resolvers=(self.name_server,), timeout=20.0, authoritative_port=self.name_server[1]),
             self.environ,
             self.dns_metrics,
             DnsProviderRegistry(create_provider_sources(runner())),
             {"account": build_dns_credentials("account", normalize_dns_credentials(form, None))},
         )
+        self.anycast.connect(node.lookup)
+        return node
+
+    @asynccontextmanager
+    async def present(self, node: DnsSolverFactory, *domains: str) -> AsyncIterator[list[str]]:
+        """Present the challenges of one order during the block, have the CA validate, and yield the TXT values."""
+        solver = node.create_solver("account")
+        skipper = WaitSkipper(self.clock)
+        solver.observer = skipper
+        records = await solver.plan_records(
+            [Challenge(parse_identifier(domain), "dns-01", "token", f"token.{domain}") for domain in domains]
+        )
+        async with run_in_background(skipper.run), solver.present(records) as postponed:
+            assert not postponed
+            try:
+                await self.anycast.validate(records)
+            finally:
+                skipper.scope.cancel()
+            yield [record["value"] for record in records]
 
     async def query(self, name: str = LABEL) -> set[str]:
         """Return the TXT values that the name server has for a relative name."""
@@ -96,84 +120,89 @@ class Account:
 
 
 @pytest.fixture(params=MOCKS)
-async def account(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Account]:
+async def account(request: pytest.FixtureRequest, tmp_path: Path, forward_clock: MockClock) -> AsyncIterator[Account]:
     """Start a mock. After each test, all records at other names than the challenge's must be unchanged."""
     key = dns.tsig.Key("mock", b"mock")
     async with run_dev_nameserver(key) as name_server:
-        mock = MOCKS[request.param](ZONE, partial(publish_txt, name_server, key))
+        anycast = AnycastZone()
+
+        async def publish(zone: str, name: str, values: Sequence[str]) -> None:
+            await publish_txt(name_server, key, zone, name, values)
+            anycast.change(name.removesuffix("."), values)
+
+        mock = MOCKS[request.param](ZONE, publish)
         mock.add(f"{LABEL}.neighbor", "value of a neighbor", 3600)
         unrelated_records = Counter(mock.records)
         async with serve_mock(mock, tmp_path) as proxy:
-            yield Account(request.param, mock, name_server, proxy.environ)
+            yield Account(request.param, mock, name_server, proxy.environ, anycast, forward_clock)
     assert Counter(record for record in mock.records if record.name != LABEL) == unrelated_records
     assert proxy.refused == []
 
 
-@asynccontextmanager
-async def present(node: DnsSolverFactory, *domains: str) -> AsyncIterator[list[str]]:
-    """Present the challenges of one order during the block, and yield their TXT values."""
-    solver = node.create_solver("account")
-    records = await solver.plan_records(
-        [Challenge(parse_identifier(domain), "dns-01", "token", f"token.{domain}") for domain in domains]
-    )
-    async with solver.present(records) as postponed:
-        assert not postponed
-        yield [record["value"] for record in records]
-
-
-async def test_apex_and_wildcard_are_served_together_and_removed(account: Account) -> None:
-    async with present(account.start_node(), ZONE, f"*.{ZONE}") as (apex, wildcard):
+async def test_apex_and_wildcard_are_served_together_and_removed(account: Account, forward_clock: MockClock) -> None:
+    async with account.present(account.start_node(), ZONE, f"*.{ZONE}") as (apex, wildcard):
         assert await account.query() == {apex, wildcard}
         assert [record.ttl for record in account.mock.find(LABEL)] == [TTL_SECONDS[account.provider]] * 2
     assert await account.query() == set()
     assert account.count_failed_removals() == 0
 
 
-async def test_foreign_value_at_the_same_name(account: Account) -> None:
+async def test_foreign_value_at_the_same_name(account: Account, forward_clock: MockClock) -> None:
     foreign = account.mock.add(LABEL, "value-of-another-client", TTL_SECONDS[account.provider])
-    async with present(account.start_node(), ZONE) as (value,):
-        assert await account.query() == {foreign.value, value}
-    assert account.mock.find(LABEL) == ([] if account.provider in REMOVE_ALL_VALUES else [foreign])
+    await account.mock.publish()
+    forward_clock.jump(account.anycast.local_lag)
+    if account.provider in REMOVE_ALL_VALUES:
+        with pytest.raises(DnsFailed, match="has other TXT records"):
+            async with account.present(account.start_node(), ZONE):
+                pass
+    else:
+        async with account.present(account.start_node(), ZONE) as (value,):
+            assert await account.query() == {foreign.value, value}
+    assert account.mock.find(LABEL) == [foreign]
 
 
-async def test_finished_order_keeps_the_value_of_a_running_order(account: Account) -> None:
+# At the other providers, orders take turns: see tests/unit/server/dns/test_hosted_providers.py.
+@pytest.mark.parametrize("account", sorted(MOCKS.keys() - REMOVE_ALL_VALUES), indirect=True)
+async def test_finished_order_keeps_the_value_of_a_running_order(account: Account, forward_clock: MockClock) -> None:
     node = account.start_node()
-    async with present(node, f"a.b.{ZONE}") as (value,):
-        async with present(node, f"*.a.b.{ZONE}"):
+    async with account.present(node, f"a.b.{ZONE}") as (value,):
+        async with account.present(node, f"*.a.b.{ZONE}"):
             pass
         assert value in await account.query(f"{LABEL}.a.b")
     assert await account.query(f"{LABEL}.a.b") == set()
 
 
-async def test_repeated_write_after_a_failover_succeeds(account: Account) -> None:
-    async with present(account.start_node(), ZONE), present(account.start_node(), ZONE) as (value,):
+async def test_repeated_write_after_a_failover_succeeds(account: Account, forward_clock: MockClock) -> None:
+    async with account.present(account.start_node(), ZONE), account.present(account.start_node(), ZONE) as (value,):
         assert await account.query() == {value}
     assert await account.query() == set()
 
 
-async def test_wrong_secret_is_reported_as_such_and_not_shown(account: Account) -> None:
+async def test_wrong_secret_is_reported_as_such_and_not_shown(account: Account, forward_clock: MockClock) -> None:
     field = next(field for field in DNS_PROVIDER_FORMS[account.provider].fields if field.secret)
     secret = account.mock.build_wrong_secret()
     with pytest.raises(DnsFailed) as caught:
-        async with present(account.start_node(**{field.name: secret}), ZONE):
+        async with account.present(account.start_node(**{field.name: secret}), ZONE):
             pass
     assert caught.value.cause == "credentials", str(caught.value)
     assert secret not in str(caught.value)
     assert account.mock.find(LABEL) == []
 
 
-async def test_zone_of_another_account_is_reported_as_such(account: Account) -> None:
+async def test_zone_of_another_account_is_reported_as_such(account: Account, forward_clock: MockClock) -> None:
     with pytest.raises(DnsFailed) as caught:
-        async with present(account.start_node("elsewhere.test"), "elsewhere.test"):
+        async with account.present(account.start_node("elsewhere.test"), "elsewhere.test"):
             pass
     assert caught.value.cause == "zone", str(caught.value)
 
 
 @pytest.mark.parametrize("account", ["hetzner"], indirect=True)
-async def test_hetzner_refuses_a_name_whose_records_have_another_ttl(account: Account) -> None:
+async def test_hetzner_refuses_a_name_whose_records_have_another_ttl(
+    account: Account, forward_clock: MockClock
+) -> None:
     foreign = account.mock.add(LABEL, "value-of-another-client", 3600)
     with pytest.raises(DnsFailed, match="differing record TTLs"):
-        async with present(account.start_node(), ZONE):
+        async with account.present(account.start_node(), ZONE):
             pass
     assert account.mock.find(LABEL) == [foreign]
 

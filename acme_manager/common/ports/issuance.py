@@ -104,6 +104,13 @@ class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
     retired_roots: tuple[RetiredRoot, ...] = ()
 
 
+@attrs.define
+class OrderSlot:
+    """A slot for one order. `excluded_seconds` are planned waits, which don't show that the CA is overloaded."""
+
+    excluded_seconds: float = 0.0
+
+
 class Issuer(Protocol):
     """A CA and our account at that CA, which all nodes share through storage.
 
@@ -124,10 +131,10 @@ class Issuer(Protocol):
     def max_concurrent_orders(self) -> int:
         """The current limit of concurrent orders: `max_orders`, or less if the CA accepts fewer."""
 
-    def acquire_order_slot(self) -> AbstractAsyncContextManager[object]:
+    def acquire_order_slot(self) -> AbstractAsyncContextManager[OrderSlot | None]:
         """Wait for one of the `max_concurrent_orders` slots. Orders are placed inside this block.
 
-        Any task may exit the block.
+        Any task may exit the block. Yields None if the issuer does not measure the duration of orders.
         """
 
     def count_order_outcome(self) -> AbstractContextManager[None]:

@@ -118,6 +118,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 33 | problems of endpoints have `addresses` and `advice_key`; older leaders would drop both |
 | 33 | the shared map counts the early renewals of ACME clients; older leaders would never remove the counts |
 | 33 | downloads have a `key_copy`, and the places of manual downloads are stored; older leaders would drop both |
+| 33 | running attempts have `dns_wait_seconds`, which the API of older nodes does not describe |
 """
 
 from __future__ import annotations
@@ -206,6 +207,7 @@ ROLLBACK_REVIEWS = 33
 DOWNLOADED_COPIES = 33
 ENDPOINT_PROBLEM_DETAILS = 33
 RENEWAL_LOOPS = 33
+DNS_WAIT_PROGRESS = 33
 NEWEST = 33
 
 RECORD_OWNER = ".acme-manager"

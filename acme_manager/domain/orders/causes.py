@@ -135,6 +135,8 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
             return _RUNBOOK_KEY_BY_DNS_CAUSE.get(error.cause, error.runbook_key)
         case errors.CertificateRejected(ca_at_fault=False):
             return _WRONG_CERTIFICATE
+        case errors.DnsRecordMissed() if cause in {"dns", CHALLENGE}:
+            return error.runbook_key
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):

@@ -353,6 +353,7 @@ class AcmeOrderService:
         """Raise AcmeProblem if the CA's health, rate limits or CAA records already rule out the certificate."""
         issuer = certificate.issuer
         names = certificate.identifiers
+        await self.services.issuers.refresh_automatic_challenge(certificate)
         try:
             solver = self.services.issuers.solver_for(certificate)
         except InvalidRequest as error:

@@ -10,11 +10,10 @@ from typing import Any
 
 import attrs
 import msgspec
-import trio
 
 from acme_manager.common.config.model import AUTO, Config, DnsCredentials, IssuerConfig
 from acme_manager.common.config.plugins import DNS
-from acme_manager.common.errors import AcmeManagerError, InvalidRequest, Unavailable
+from acme_manager.common.errors import AcmeManagerError, DnsFailed, DnsTestPostponed, InvalidRequest, Unavailable
 from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
 from acme_manager.domain.health.condition import ConditionRemedy
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
@@ -58,13 +57,17 @@ class DnsSetupSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DnsTestResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of writing and removing a test record: the completed `steps`, and the `error` if `ok` is false."""
+    """The result of writing and removing a test record: the completed `steps`, and the `error` if `ok` is false.
+
+    `warning` is set if the provider has accepted the record, but the record did not become visible during the test.
+    """
 
     ok: bool
     provider: str
     domain: str
     steps: list[str]
     error: str
+    warning: str = ""
 
 
 async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
@@ -303,9 +306,13 @@ async def retry_rejected_renewals(name: str) -> None:
 async def write_test_record(
     provider: str, domain: str, owner: str, unsaved: DnsCredentials | None = None
 ) -> DnsTestResult:
-    """Write, verify and remove one test record, also with `unsaved` credentials. Errors are part of the result."""
+    """Write, verify and remove one test record, also with `unsaved` credentials.
+
+    Errors are part of the result, except for DnsTestPostponed.
+    """
     app_services = current_services()
     steps = list[str]()
+    warning = ""
     error = ""
     credential_sets = app_services.settings.config.dns_credentials
     solvers = app_services.certificates.request_choices.dns
@@ -313,15 +320,16 @@ async def write_test_record(
         credential_sets = {unsaved.name: unsaved}
         solvers = solvers.with_credentials(credential_sets)
     default_owners = credential_sets[provider].owners[:1] if provider in credential_sets else ()
+    owner = owner or "".join(default_owners)
     try:
-        with trio.fail_after(_DNS_TEST_TIMEOUT_SECONDS):
-            owner = owner or "".join(default_owners)
-            await run_txt_record_write_test(solvers, provider, domain, steps.append, owner)
-    except trio.TooSlowError:
-        error = (
-            f"The test timed out after {_DNS_TEST_TIMEOUT_SECONDS:g} seconds, and the test record is being removed."
-            " Check that this server can reach the DNS provider and the zone's name servers."
+        await run_txt_record_write_test(
+            solvers, provider, domain, steps.append, owner, max_seconds=_DNS_TEST_TIMEOUT_SECONDS
         )
+    except DnsTestPostponed:
+        raise
     except AcmeManagerError as failure:
-        error = str(failure)
-    return DnsTestResult(ok=not error, provider=provider, domain=domain, steps=steps, error=error)
+        if isinstance(failure, DnsFailed) and failure.cause == "propagation":
+            warning = f"The test record for {domain} was written, but is not visible yet. {failure}"
+        else:
+            error = str(failure)
+    return DnsTestResult(ok=not error, provider=provider, domain=domain, steps=steps, error=error, warning=warning)

@@ -182,7 +182,8 @@ def _summarize_tests(credentials: DnsCredentials, results: Sequence[DnsTestResul
     if len(results) < len(credentials.zones):
         steps.append(f"Only {len(results)} of {len(credentials.zones)} zones were tested")
     reported = next((result for result in results if not result.ok), results[0])
-    return replace(reported, steps=steps)
+    warning = next((result.warning for result in results if result.warning), "")
+    return replace(reported, steps=steps, warning=warning)
 
 
 async def analyze_dns_credentials_deletion(

@@ -17,7 +17,7 @@ import structlog
 import trio
 from dns.message import Message
 from dns.rdata import Rdata
-from dns.rdatatype import AAAA, CAA, CNAME, NS, SOA, A, RdataType
+from dns.rdatatype import AAAA, CAA, CNAME, NS, SOA, TXT, A, RdataType
 
 from acme_manager.common.config.model import AUTHORITATIVE, RESOLVERS, DnsConfig
 from acme_manager.common.errors import DnsFailed
@@ -33,6 +33,7 @@ from acme_manager.server.dns.query import (
 )
 from acme_manager.server.dns.responses import (
     Delegation,
+    decode_txt_values,
     describe_non_authoritative_response,
     get_answer_records,
     get_answer_texts,
@@ -189,7 +190,7 @@ class DnsLookup:
         wildcard_matches: list[str] = []
 
         async def query_and_detect_wildcard(alias: str) -> Message:
-            response = await self._query_cname(alias, query_primary)
+            response = await self._query_before_write(alias, CNAME, query_primary)
             if not wildcard_matches:
                 target = get_cname_target(response, alias)
                 if target is not None and await self._is_cname_from_wildcard(alias, target):
@@ -222,6 +223,27 @@ class DnsLookup:
         """Return the records of one type that clients get from the resolvers, following CNAMEs. Raises DnsFailed."""
         end, response = await self._follow_cname_chain(name, lambda alias: self._query_resolvers(alias, record_type))
         return get_answer_records(response, end, record_type)
+
+    async def fetch_own_txt_values(self, name: str) -> frozenset[str]:
+        """Return the TXT values at exactly this name, without those of a CNAME's target or of a wildcard.
+
+        The result is empty if the settings rule out lookups before a record is written. Raises DnsFailed.
+        """
+        settings = self.get_query_settings(name)
+        if not self._config.follow_cname and (settings.wait or not settings.ask_authoritative):
+            return frozenset()
+
+        async def fetch_values(owner: str) -> frozenset[str]:
+            response = await self._query_before_write(owner, TXT)
+            return frozenset(decode_txt_values(get_answer_records(response, owner, TXT)))
+
+        # The child comes first, because a concurrent write at the name would hide the wildcard from the child.
+        child_name = f"_.{name}"
+        wildcard_values = await fetch_values(child_name) if len(child_name) <= MAX_DNS_NAME_LENGTH else frozenset()
+        values = await fetch_values(name)
+        # A zone's apex exists, but often has the same SPF record as a wildcard below the apex.
+        is_from_wildcard = values == wildcard_values and (name.startswith("_") or await self.find_zone(name) != name)
+        return frozenset() if is_from_wildcard else values
 
     async def check_dnssec_signatures(self, name: str) -> None:
         """Have the resolvers validate a name's zone. Raises DnsFailed, with the cause `dnssec` if they reject it.
@@ -316,22 +338,25 @@ class DnsLookup:
         child_name = f"_.{name}"
         return (
             len(child_name) <= MAX_DNS_NAME_LENGTH
-            and get_cname_target(await self._query_cname(child_name), child_name) == target
+            and get_cname_target(await self._query_before_write(child_name, CNAME), child_name) == target
         )
 
-    async def _query_cname(self, name: str, query_primary: PrimaryCnameQuery | None = None) -> Message:
+    async def _query_before_write(
+        self, name: str, record_type: RdataType, query_primary: PrimaryCnameQuery | None = None
+    ) -> Message:
+        """Query a name that is about to be written. Resolvers come last, because they cache a record's absence."""
         settings = self.get_query_settings(name)
         if settings.ask_authoritative and not settings.wait:
-            return (await self._query_authoritative_servers(name)).response
+            return (await self._query_authoritative_servers(name, record_type)).response
         timeout = self._config.timeout / PROBE_TIMEOUT_DIVISOR if settings.wait else self._config.timeout
         with suppress(DnsFailed), trio.move_on_after(timeout):
             if settings.ask_authoritative:  # a wait may be configured because these servers are unreachable
-                return (await self._query_authoritative_servers(name)).response
+                return (await self._query_authoritative_servers(name, record_type)).response
             if query_primary is not None:
                 response = await query_primary(name)
                 if await self._is_response_from_public_zone(response, name):
                     return response
-        return await self._query_resolvers(name, CNAME)
+        return await self._query_resolvers(name, record_type)
 
     async def _is_response_from_public_zone(self, response: Message, name: str) -> bool:
         """Return whether a primary's response is from the zone that resolvers see, rather than an internal view."""

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
+from math import inf
 
 import attrs
 import trio
@@ -13,7 +14,7 @@ from dns.rdatatype import AAAA, A
 from msgspec.structs import replace
 from typing_extensions import override
 
-from acme_manager.common.errors import DnsCredentialsMissing, DnsFailed
+from acme_manager.common.errors import DnsCredentialsMissing, DnsFailed, DnsTestPostponed
 from acme_manager.common.ports.challenges import Challenge
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.common.util.concurrency import map_concurrently
@@ -33,6 +34,12 @@ from acme_manager.server.dns.challenge import (
     parse_txt_challenge_record,
 )
 from acme_manager.server.dns.credentials import DnsProviderBinding
+from acme_manager.server.dns.foreign_values import (
+    FOREIGN_VALUES_REMEDY,
+    describe_foreign_values,
+    fetch_endangered_values,
+    has_foreign_values,
+)
 from acme_manager.server.dns.lookup import DnsLookup, format_unhosted_zone_advice, format_zone_mismatch_advice
 from acme_manager.server.dns.persist import DnsPersistGrant, format_persist_zone_file_line, has_persist_record
 from acme_manager.server.dns.propagation import RecordVisibility
@@ -158,6 +165,9 @@ async def _check_provider_hosts_zone(
         return PreflightResult(
             check=DNS_01_TYPE, ok=False, detail=f"the domain {missing} does not exist in DNS", remedy=remedy
         )
+    if has_foreign_values(await fetch_endangered_values(factory.lookup, provider, target)):
+        detail = describe_foreign_values(target, binding.provider)
+        return PreflightResult(check=DNS_01_TYPE, ok=False, detail=detail, remedy=FOREIGN_VALUES_REMEDY)
     cname_note = f"at {target} (CNAME), " if target != name else ""
     location = f"the _acme-challenge record belongs {cname_note}in zone {zone}"
     if not isinstance(provider, ZoneAwareDnsProvider):
@@ -232,10 +242,16 @@ class _DnsTestProgressReporter(DnsProgressObserver):
     started_at: float = attrs.field(factory=trio.current_time)
     status_by_server: dict[DnsServer, str] = attrs.field(factory=dict)
     written_records: list[TxtRecord] = attrs.field(factory=list)
+    has_propagated: bool = False
     has_removal_failed: bool = False
 
     def print_step(self, step: str) -> None:
         self.print_line(f"{trio.current_time() - self.started_at:7.2f} s  {step}")
+
+    async def skip_validation_delay(self, seconds: float) -> None:
+        self.print_step(
+            f"an order would now wait {seconds:g} s for the record to reach all of the provider's locations"
+        )
 
     def summarize_propagation(self) -> str:
         """Return the reason why an order would now ask the CA to validate."""
@@ -265,23 +281,54 @@ class _DnsTestProgressReporter(DnsProgressObserver):
 
 
 async def run_txt_record_write_test(
-    solvers: DnsSolverFactory, provider: str, domain: str, print_line: ProgressPrinter, owner: str = ""
+    solvers: DnsSolverFactory,
+    provider: str,
+    domain: str,
+    print_line: ProgressPrinter,
+    owner: str = "",
+    *,
+    max_seconds: float = inf,
 ) -> None:
     """Write a record for a domain like an order would, wait for it, and remove it, whatever happens.
 
-    `provider` is as in `dns_challenge`. Raises InvalidRequest, ConfigInvalid, DnsFailed.
+    `provider` is as in `dns_challenge`. Raises InvalidRequest, ConfigInvalid, DnsTestPostponed, and DnsFailed, whose
+    cause is `propagation` if the record was written but did not become visible.
     """
     progress = _DnsTestProgressReporter(print_line)
-    token = secrets.token_urlsafe(16)
-    challenge = Challenge(parse_identifier(domain), "dns-01", token, f"{token}.{secrets.token_urlsafe(32)}")
     solver = solvers.create_solver(provider, owner)
     solver.observer = progress
+    solver.wait_before_validation = progress.skip_validation_delay
+    with trio.move_on_after(max_seconds):
+        await _write_and_remove_test_record(solvers, solver, domain, progress)
+        return
+    if progress.has_propagated:
+        progress.print_step("removal not confirmed before the end of the test")
+    elif progress.written_records:
+        raise DnsFailed(
+            f"The test ended after {max_seconds:g} seconds. Orders wait for the provider's whole propagation timeout.",
+            cause="propagation",
+        )
+    elif solver.queued_seconds > max_seconds / 2:
+        raise DnsTestPostponed("the DNS test can't run while orders keep the DNS provider busy: repeat the test later")
+    else:
+        raise DnsFailed(
+            f"The test timed out after {max_seconds:g} seconds, and the test record is being removed."
+            " Check that this server can reach the DNS provider and the zone's name servers."
+        )
+
+
+async def _write_and_remove_test_record(
+    solvers: DnsSolverFactory, solver: Dns01Solver, domain: str, progress: _DnsTestProgressReporter
+) -> None:
+    token = secrets.token_urlsafe(16)
+    challenge = Challenge(parse_identifier(domain), "dns-01", token, f"{token}.{secrets.token_urlsafe(32)}")
     records = await solver.plan_records([challenge])
     name = records[0]["name"]
     zone = await solvers.lookup.find_zone(name)
     location = f" in the zone {zone}" if zone else ", but the domain does not exist in DNS"
     progress.print_step(f"the record for {domain} belongs at {name}{location}")
     async with solver.present(records):
+        progress.has_propagated = True
         progress.print_step(progress.summarize_propagation())
     record = next(iter(progress.written_records), parse_txt_challenge_record(records[0]))  # perhaps at a fallback name
     visibility = await _wait_for_removal(solvers, record)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from math import inf
 
 import msgspec
@@ -29,6 +30,10 @@ _VISIBILITY_TIMEOUT_SECONDS = 5.0
 _STALE_SERIAL_ADVICE = (
     "Name servers with and without the record have the same SOA serial, so secondaries do not transfer the zone: "
     "make the primary increase the serial. "
+)
+_SPLIT_HORIZON_ADVICE = (
+    "These name servers have private addresses. If they serve an internal copy of the zone (split-horizon DNS), set "
+    "dns_zones.ZONE.resolvers to public resolvers. "
 )
 
 _log = structlog.get_logger(__name__)
@@ -68,11 +73,25 @@ def make_propagation_timeout_error(
     )
 
 
+def _diagnose_split_horizon(name: str, results: Mapping[tuple[str, DnsServer], TxtQueryResult]) -> str:
+    """Return advice if no server has the record, and only servers that a public CA can't reach deny the record."""
+    name_results = {server: result for (queried_name, server), result in results.items() if queried_name == name}
+    denying = [server for server, result in name_results.items() if result.is_record_missing]
+    if not denying or any(result.has_all_values for result in name_results.values()):
+        return ""
+    try:
+        is_public = any(ip_address(server.address).is_global for server in denying)
+    except ValueError:  # a server that is configured by its host name
+        return ""
+    return "" if is_public else _SPLIT_HORIZON_ADVICE
+
+
 class PropagationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The final state of an order's records on the name servers."""
 
     replaced: frozenset[tuple[str, str]] = frozenset()  # names and values that other values have displaced
     ttls: Mapping[str, int] = {}  # by name: seconds for which resolvers cache its values; unknown if missing
+    was_seen: bool = False  # for each name, a server has returned all values
 
 
 def find_displaced_values(
@@ -164,7 +183,8 @@ class DnsPropagationChecker:
         displaced = find_displaced_values(timed_out, results, records)
         if timed_out and not displaced:
             timeout = max(timed_out.values())
-            advice = await self._diagnose_stale_zone_serial(next(iter(timed_out)), results)
+            name = next(iter(timed_out))
+            advice = _diagnose_split_horizon(name, results) or await self._diagnose_stale_zone_serial(name, results)
             raise make_propagation_timeout_error(results, timeout, advice)
         unconfirmed = {
             f"{server} {result.description}": None
@@ -181,7 +201,8 @@ class DnsPropagationChecker:
         for (name, _), result in results.items():
             if result.values:
                 ttls[name] = max(result.ttl, ttls.get(name, 0))
-        return PropagationResult(replaced=displaced, ttls=ttls)
+        seen_names = {name for (name, _), result in results.items() if result.has_all_values}
+        return PropagationResult(replaced=displaced, ttls=ttls, was_seen=seen_names == records.keys())
 
     async def _diagnose_stale_zone_serial(
         self, name: str, results: Mapping[tuple[str, DnsServer], TxtQueryResult]

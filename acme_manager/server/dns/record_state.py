@@ -18,10 +18,12 @@ from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.propagation import PropagationResult
 from acme_manager.server.dns.rate_limiter import DnsProviderRateLimiter
 from acme_manager.server.dns.rfc2136 import RFC2136_VARIABLE_PREFIXES
+from acme_manager.server.dns.validation_delay import ValidationDelays
 
 _log = structlog.get_logger(__name__)
 
 _MAX_RFC2136_VALUES_PER_NAME = 80  # BIND rejects more than 100, and others may write there too
+MAX_PLUGIN_SESSIONS = 16  # each process takes about 27 MB, and the Helm chart limits a node to 1 GiB
 _ACME_DNS_PROVIDERS = ("acmedns", "acme-dns")
 _MAX_CA_CACHE_SECONDS = 60.0  # CAs' resolvers cache a record no longer, whatever its TTL
 
@@ -62,7 +64,7 @@ class TxtValueSlots:
 
     Some providers store few values per name: acme-dns two, and many dynamic DNS services one. Such a name is used by
     one order at a time, with as many values as fit. BIND allows more, but not enough for a whole fleet, whose CNAME
-    records may lead to one name.
+    records may lead to one name. Orders also take turns at a name whose provider replaces all values with each change.
     """
 
     def __init__(self) -> None:
@@ -73,9 +75,15 @@ class TxtValueSlots:
         self._cached_until: dict[str, float] = {}  # by name: when its last values expire from CAs' caches
 
     @asynccontextmanager
-    async def reserve_slots(self, records: Sequence[TxtRecord]) -> AsyncIterator[list[TxtRecord]]:
-        """Wait until the names of the records have free slots, and yield the records that fit at the same time."""
-        exclusive_limits = self._get_value_limits_by_name(records)
+    async def reserve_slots(
+        self, records: Sequence[TxtRecord], exclusive_bindings: Collection[DnsProviderBinding]
+    ) -> AsyncIterator[list[TxtRecord]]:
+        """Wait until the names of the records have free slots, and yield the records that fit at the same time.
+
+        A name that one of `exclusive_bindings` writes is not shared with another order.
+        """
+        exclusive_names = [record.name for record in records if get_provider_binding(record) in exclusive_bindings]
+        exclusive_limits = dict.fromkeys(exclusive_names, len(records)) | self._get_value_limits_by_name(records)
         values_by_name: dict[str, dict[str, None]] = {}
         for record in records:
             values_by_name.setdefault(record.name, {})[record.value] = None
@@ -132,6 +140,34 @@ class TxtValueSlots:
         await trio.sleep_until(max((self._cached_until.get(record.name, 0.0) for record in written), default=0.0))
 
 
+class PluginSessionSlots:
+    """Limits the plugin processes of all orders that each keep a record in place until the CA has validated."""
+
+    def __init__(self) -> None:
+        self._semaphore = trio.Semaphore(MAX_PLUGIN_SESSIONS)
+        self._lock = trio.Lock()
+
+    @asynccontextmanager
+    async def reserve_slots(
+        self, records: Sequence[TxtRecord], session_bindings: Collection[DnsProviderBinding]
+    ) -> AsyncIterator[list[TxtRecord]]:
+        """Wait for a slot for each record of `session_bindings`, and yield the records that fit at the same time."""
+        session_counts = Counter(record.place for record in records if get_provider_binding(record) in session_bindings)
+        slot_count = 0
+        deferred_places = set()
+        for place, count in session_counts.items():  # all providers of a zone write a value in the same batch
+            if slot_count and slot_count + count > MAX_PLUGIN_SESSIONS:
+                deferred_places.add(place)
+            else:
+                slot_count += count
+        async with AsyncExitStack() as stack:
+            if slot_count:
+                async with self._lock:  # otherwise two orders could wait for each other's slots
+                    for _ in range(min(slot_count, MAX_PLUGIN_SESSIONS)):
+                        await stack.enter_async_context(self._semaphore)
+            yield [record for record in records if record.place not in deferred_places]
+
+
 @attrs.frozen(kw_only=True, eq=False)
 class UnconfirmedRemoval:
     """A record that the provider has reported as removed or refused, which the name servers have yet to confirm."""
@@ -147,6 +183,8 @@ class SharedTxtRecordState:
 
     ref_counts: TxtRecordRefCounts = attrs.field(factory=TxtRecordRefCounts)
     value_slots: TxtValueSlots = attrs.field(factory=TxtValueSlots)
+    session_slots: PluginSessionSlots = attrs.field(factory=PluginSessionSlots)
+    validation_delays: ValidationDelays = attrs.field(factory=ValidationDelays)
     rate_limiters: dict[DnsProviderBinding, DnsProviderRateLimiter] = attrs.field(factory=dict)
     unconfirmed_removals: dict[TxtRecord, UnconfirmedRemoval] = attrs.field(factory=dict)
     # services/orders/open_orders.py retries the removal.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
@@ -15,16 +15,24 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.dns_provider_forms import FIXED_VARIABLES
 from acme_manager.common.config.model import AUTO, Config, DnsConfig, DnsCredentials
-from acme_manager.common.errors import ConfigInvalid, DnsCredentialsReserved, DnsFailed, InputRejected, ValidationError
+from acme_manager.common.errors import (
+    ConfigInvalid,
+    DnsCredentialsReserved,
+    DnsFailed,
+    DomainValidationFailed,
+    InputRejected,
+    ValidationError,
+)
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently, run_in_background
-from acme_manager.domain.certificates.names import find_unregistered_domain
+from acme_manager.domain.certificates.names import Identifier, find_unregistered_domain
 from acme_manager.server.dns.challenge import (
     DNS_01_TYPE,
     TxtQueryResult,
     TxtRecord,
+    build_txt_record_name,
     compute_challenge_txt_value,
     get_challenge_record_name,
     is_within_zone,
@@ -67,6 +75,7 @@ from acme_manager.server.dns.record_state import SharedTxtRecordState, get_provi
 from acme_manager.server.dns.registry import BUILT_IN_REGISTRY, DnsProviderRegistry
 from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider
 from acme_manager.server.dns.sources.base import get_http_plugin_variables
+from acme_manager.server.dns.validation_delay import is_missing_record_problem
 from acme_manager.server.dns.writer import (
     DEFAULT_ORDER_TIMEOUT_SECONDS,
     MAX_CONCURRENT_CHANGES_PER_ORDER,
@@ -81,6 +90,7 @@ CANCELLED_REMOVAL_TIMEOUT_SECONDS = 10.0  # once the order is cancelled, for exa
 _FORMER_CREDENTIALS_TTL_SECONDS = 86400.0
 _MAX_FORMER_CREDENTIAL_NAMES = 1024
 _MAX_FORMER_VERSIONS_PER_NAME = 3
+_DELEGATION_LOOKUP_TIMEOUT_SECONDS = 5.0
 _DIAGNOSIS_TIMEOUT_SECONDS = 5.0  # for the lookups that explain a failure
 
 
@@ -130,6 +140,7 @@ class DnsSolverFactory:
         self._environ = environ
         self._registry = registry
         self._credentials = credentials or {}
+        self._delegations: dict[str, str] = {}  # by domain: the target of its challenge in a zone of credentials
         self._former_credentials = ExpiringCache[Sequence[DnsCredentials]](
             _FORMER_CREDENTIALS_TTL_SECONDS, _MAX_FORMER_CREDENTIAL_NAMES
         )
@@ -262,6 +273,7 @@ class DnsSolverFactory:
             lambda name: self.select_provider_bindings(record.provider, name, "")[0],
             {},
             get_credentials=self.get_credentials,
+            lookup=self.lookup,
         )
         await writer.remove_record(record, retry_timeout=0.0)
 
@@ -306,6 +318,44 @@ class DnsSolverFactory:
             and self.can_owner_use_credentials(credentials, owner)
             for credentials in self._credentials.values()
         )
+
+    def can_validate(self, domain: str, owner: str) -> bool:
+        """Return whether an owner has credentials for a domain, or for the known target of its CNAME delegation."""
+        target = self._delegations.get(domain.removeprefix("*."))
+        return self.has_credentials_for(domain, owner) or (
+            target is not None and self.has_credentials_for(target, owner)
+        )
+
+    async def look_up_delegations(self, identifiers: Sequence[Identifier], owner: str) -> bool:
+        """Return whether `can_validate` holds for all names, after following the CNAME records that matter.
+
+        After a failed lookup, the earlier result stays.
+        """
+        if not any(
+            credentials.zones and self.can_owner_use_credentials(credentials, owner)
+            for credentials in self._credentials.values()
+        ):
+            return False
+        for identifier in identifiers:
+            if not self.has_credentials_for(identifier.value, owner):
+                with trio.move_on_after(_DELEGATION_LOOKUP_TIMEOUT_SECONDS), suppress(DnsFailed):
+                    await self.follow_delegation(build_txt_record_name(identifier))
+            if not self.can_validate(identifier.value, owner):
+                return False
+        return True
+
+    async def follow_delegation(self, record_name: str) -> Sequence[str]:
+        """Return where a dns-01 record belongs, and remember the result for `can_validate`. Raises DnsFailed."""
+        targets = await self.lookup.find_txt_record_targets(record_name)
+        target = targets[0]  # the record's own name if only a wildcard CNAME matches, which delegates nothing
+        domain = record_name.partition(".")[2]
+        if any(
+            is_within_zone(target, zone) for credentials in self._credentials.values() for zone in credentials.zones
+        ):
+            self._delegations[domain] = target
+        else:
+            self._delegations.pop(domain, None)
+        return targets
 
     def can_owner_use_credentials(self, credentials: DnsCredentials, owner: str) -> bool:
         """Return whether a set of credentials may be used for an owner's certificates."""
@@ -361,10 +411,14 @@ class Dns01Solver:
             lambda name: self.select_provider_bindings(name)[0],
             providers,
             get_credentials=factory.get_credentials,
+            lookup=factory.lookup,
         )
         self.observer = DnsProgressObserver()
         # Called with a record's error, or with None once the record is in DNS.
         self.on_record_result: Callable[[TxtRecord, DnsFailed | None], None] = lambda _record, _error: None
+        # Called with the seconds for which visible records must spread before the CA may validate.
+        self.wait_before_validation: Callable[[float], Awaitable[None]] = trio.sleep
+        self.queued_seconds = 0.0  # spent waiting for other orders
         self.type = DNS_01_TYPE  # or its variant for several accounts
 
     def raise_if_provider_rate_limited(self) -> None:
@@ -417,7 +471,8 @@ class Dns01Solver:
     async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
         """Write all records concurrently, wait for propagation, and always remove them when the block ends.
 
-        If the provider stores too few values per name, yields the records that must wait for another batch.
+        Yields the records that must wait for another batch, because the provider stores too few values per name, or
+        needs too many processes.
 
         A failure at an additional provider of a zone is not yet an error: the propagation check shows whether its
         servers matter. A provider's report that the record already exists is no error either. Raises DnsFailed on
@@ -452,25 +507,8 @@ class Dns01Solver:
 
         async with AsyncExitStack() as stack:
             stack.enter_context(self._factory.lookup.tcp_pool.keep_alive())
-            record_by_binding: dict[DnsProviderBinding, TxtRecord] = {}
-            for record in txt_records:
-                record_by_binding.setdefault(get_provider_binding(record), record)
-            # Nothing is written unless every secret that it needs can be read.
-            for record in record_by_binding.values():
-                try:
-                    provider = await self._writer.get_provider_for_record(record)
-                except DnsFailed as error:
-                    self.on_record_result(record, error)
-                    if record in required:
-                        raise
-                    continue  # `serialize_state_file` logs the reason
-                if isinstance(provider, PluginDnsProvider):
-                    await stack.enter_async_context(provider.open_session_scope())
-                    if provider.max_values_per_name:
-                        self._value_slots.max_values_by_provider.setdefault(
-                            get_provider_binding(record), provider.max_values_per_name
-                        )
-            batch = await stack.enter_async_context(self._value_slots.reserve_slots(txt_records))
+            batch = await self._reserve_batch(txt_records, required, stack)
+            visible: Sequence[TxtRecord] = ()
             try:
                 async with self._add_zone_diagnosis_to_errors(batch):
                     written = await map_concurrently(
@@ -478,6 +516,10 @@ class Dns01Solver:
                     )
                     present = [record for record in written if record is not None]
                     propagation = await self._wait_for_propagation(present, write_errors)
+                visible = present if propagation.was_seen else ()
+                delay = self._record_state.validation_delays.get_seconds(present, self._factory.lookup)
+                if delay:
+                    await self.wait_before_validation(delay)
                 await self._value_slots.learn_limits_and_wait_for_cache_expiry(present, propagation)
                 propagated = {
                     record.place
@@ -485,8 +527,49 @@ class Dns01Solver:
                     if written_record and written_record.place not in propagation.replaced
                 }
                 yield [stored for stored in records if parse_txt_challenge_record(stored).place not in propagated]
+            except DomainValidationFailed as error:
+                if visible and is_missing_record_problem(error.problem):
+                    raise self._record_state.validation_delays.record_miss(
+                        visible, self._factory.lookup, error
+                    ) from error
+                raise
             finally:
                 await self._release_and_remove_records(list(attempted))  # noqa: ASYNC102 the removal shields itself
+
+    async def _reserve_batch(
+        self, records: Sequence[TxtRecord], required: Collection[TxtRecord], stack: AsyncExitStack
+    ) -> list[TxtRecord]:
+        """Set up the providers, wait for this order's turn, and return the records that fit. Raises DnsFailed."""
+        record_by_binding: dict[DnsProviderBinding, TxtRecord] = {}
+        for record in records:
+            record_by_binding.setdefault(get_provider_binding(record), record)
+        plugins: dict[DnsProviderBinding, PluginDnsProvider] = {}
+        # Nothing is written unless every secret that it needs can be read.
+        for binding, record in record_by_binding.items():
+            try:
+                provider = await self._writer.get_provider_for_record(record)
+            except DnsFailed as error:
+                self.on_record_result(record, error)
+                if record in required:
+                    raise
+                continue  # the attempt to write the record logs the reason
+            if isinstance(provider, PluginDnsProvider):
+                plugins[binding] = provider
+                if provider.max_values_per_name:
+                    self._value_slots.max_values_by_provider.setdefault(binding, provider.max_values_per_name)
+        exclusive_bindings = {binding for binding, plugin in plugins.items() if plugin.removes_all_values}
+        session_bindings = {binding for binding, plugin in plugins.items() if plugin.sessions}
+        queued_at = trio.current_time()
+        try:
+            batch = await stack.enter_async_context(self._value_slots.reserve_slots(records, exclusive_bindings))
+            batch = await stack.enter_async_context(
+                self._record_state.session_slots.reserve_slots(batch, session_bindings)
+            )
+        finally:
+            self.queued_seconds += trio.current_time() - queued_at
+        for plugin in plugins.values():  # last, so that the processes end before their slots are free
+            await stack.enter_async_context(plugin.open_session_scope())
+        return batch
 
     async def _exists_despite_error(self, record: TxtRecord, error: DnsFailed) -> bool:
         """Return whether an earlier process has left a record, or a library has failed only after writing it."""
@@ -526,8 +609,6 @@ class Dns01Solver:
         finally:
             seconds = trio.current_time() - start_time
             self._factory.metrics.propagation_seconds.labels(self._dns_challenge, outcome).observe(seconds)
-        if len({record.credentials for record in records}) == 1 and not write_errors:  # else the culprit is unknown
-            self.on_record_result(records[0], failure)
         message = "; ".join([str(failure), *write_errors, *await self._describe_zone_mismatches(records)])
         raise DnsFailed(message, server=failure.server, cause=failure.cause) from failure
 

@@ -14,6 +14,13 @@ from acme_manager.common.errors import DnsFailed, InputRejected
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.server.dns.challenge import TxtRecord
 from acme_manager.server.dns.credentials import DnsProviderBinding
+from acme_manager.server.dns.foreign_values import (
+    FOREIGN_VALUES_REMEDY,
+    fetch_endangered_values,
+    has_foreign_values,
+    make_foreign_values_error,
+)
+from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.plugin import PluginDnsProvider
 from acme_manager.server.dns.providers import DnsProviderWithTiming
@@ -44,7 +51,9 @@ class TxtRecordWriter:
         providers: Mapping[DnsProviderBinding, DnsProviderWithTiming],
         *,
         get_credentials: Callable[[str], DnsCredentials | None],
+        lookup: DnsLookup,
     ) -> None:
+        self._lookup = lookup
         self._state = state
         self._metrics = metrics
         self._create_provider = create_provider
@@ -93,6 +102,7 @@ class TxtRecordWriter:
         Records that may have to be removed later are added to `attempted`. `on_retry` gets each temporary failure.
         """
         provider = await self.get_provider_for_record(record)
+        await self._reject_foreign_values(provider, record)
         failures: list[DnsFailed] = []
         self._write_failures[record] = failures
 
@@ -130,6 +140,10 @@ class TxtRecordWriter:
             forget_if_always_refused()  # writing works, so the provider has refused the name itself
             return written
         return record
+
+    async def _reject_foreign_values(self, provider: DnsProviderWithTiming, record: TxtRecord) -> None:
+        if has_foreign_values(await fetch_endangered_values(self._lookup, provider, record.name)):
+            raise make_foreign_values_error(record.name, record.provider, FOREIGN_VALUES_REMEDY)
 
     async def remove_records(self, records: Sequence[TxtRecord]) -> list[DnsFailed]:
         """Try to remove all records, and return the errors. Each record is queued for a retry or a confirmation."""
@@ -184,6 +198,12 @@ class TxtRecordWriter:
         async with self._state.ref_counts.lock_record(record):
             if record in self._state.ref_counts:
                 return  # the last holder removes it
+            values = await fetch_endangered_values(self._lookup, provider, record.name)
+            if has_foreign_values(values):
+                if record.value not in values:
+                    return  # planned, but never written
+                remedy = f"delete the value {record.value} manually"
+                raise make_foreign_values_error(record.name, record.provider, remedy)
             try:
                 await self._run_rate_limited_change(record, "remove", provider.remove_txt, retry_timeout)
             except DnsFailed as error:

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import IssuanceFailed, IssuerRateLimited, Unavailable
-from acme_manager.common.ports.issuance import Issuer, TrustBundle
+from acme_manager.common.ports.issuance import Issuer, OrderSlot, TrustBundle
 from acme_manager.domain.limits.ca_rate_limits import INITIAL_CONCURRENT_ORDERS, MAX_CONCURRENT_ORDERS
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.server.issuance.metrics import IssuanceMetrics
@@ -45,15 +45,16 @@ class ConcurrencyLimitedIssuer(Issuer):
 
     @override
     @asynccontextmanager
-    async def acquire_order_slot(self) -> AsyncIterator[None]:
+    async def acquire_order_slot(self) -> AsyncIterator[OrderSlot]:
         borrower = object()  # not the task, because another task may leave the block
         await self._slots.acquire_on_behalf_of(borrower)
         try:
             started_at = trio.current_time()
-            yield
+            slot = OrderSlot()
+            yield slot
             all_slots_busy = self._slots.available_tokens <= 0
             self._concurrency.record_successful_order(
-                trio.current_time() - started_at,
+                trio.current_time() - started_at - slot.excluded_seconds,
                 all_slots_busy=all_slots_busy,
                 queued_requests=self._count_queued_requests(),
             )

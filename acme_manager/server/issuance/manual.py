@@ -39,7 +39,7 @@ class ManualIssuer(Issuer):
         return 1
 
     @override
-    def acquire_order_slot(self) -> AbstractAsyncContextManager[object]:
+    def acquire_order_slot(self) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
     @override

@@ -54,7 +54,7 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, no_validation_delay: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     # PowerDNS is built in, but it is also the real server that lexicon can be tested with.
     monkeypatch.setitem(load_lexicon_providers(), "pdns", LexiconProviderSpec(name="pdns", lexicon="powerdns"))
     async with AsyncExitStack() as stack:

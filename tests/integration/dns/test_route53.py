@@ -28,7 +28,7 @@ TOO_FAST = (
 )
 
 
-async def test_order_survives_throttling_with_credentials_from_files(tmp_path: Path) -> None:
+async def test_order_survives_throttling_with_credentials_from_files(tmp_path: Path, no_validation_delay: None) -> None:
     files = {f"{name}_FILE": f"{value}\n" for name, value in Route53Mock.fields.items()}
     for name, content in files.items():
         (tmp_path / name).write_text(content)

@@ -51,7 +51,7 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path, no_validation_delay: None) -> AsyncIterator[Site]:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         dns = await enter(bind(tmp_path, ZONES, elsewhere={"power.test": "127.0.0.2"}))

@@ -310,6 +310,7 @@ def _print_attempt(attempt: JsonObject) -> None:
             ("Outcome", attempt["outcome"]),
             ("Steps", [step["step"] for step in attempt["steps"]]),
             ("DNS records", sorted({record["name"] for record in attempt["records"]})),
+            ("Waiting for DNS", f"{attempt['dns_wait_seconds']} s" if attempt.get("dns_wait_seconds") else None),
             ("Retrying after", attempt.get("retry_error")),
             ("Error", attempt.get("error")),
             ("Cause", attempt.get("cause")),

@@ -33,6 +33,8 @@ def print_test_result(session: Session, result: JsonObject, document: JsonObject
     if result["ok"] and document and document.get("warning"):
         summary = "Renewals are at risk." if "impact" in document else "The settings were only partly tested."
         outcome = f"{summary} {document['warning']}"
+    if result["ok"] and result.get("warning"):
+        outcome = f"{outcome}\nWarning: {result['warning']}"
     session.print_result(document or result, "\n".join([*result["steps"], outcome]))
     return ExitCode.SUCCESS if result["ok"] else ExitCode.FAILED
 

@@ -56,6 +56,7 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `error`, `cause`, `problem`: for a failed attempt, the error message, its category (`dns`, `credentials`,
       `read_rate_limit`, …) and the CA's response.
     - `retry_error`: for a running attempt, why a DNS record could not be written yet. The server is retrying.
+    - `dns_wait_seconds`: set while a running attempt waits for its DNS records to spread; the length of the whole wait.
     - `request`: the requested settings, if the certificate does not exist yet.
     - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
     """
@@ -71,6 +72,7 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""
     problem: str = ""
     retry_error: str = ""
+    dns_wait_seconds: int = 0
     request: dict[str, Any] = {}
 
 

@@ -224,6 +224,17 @@ class IssuanceAttemptLog:
         if isinstance(solver, Dns01Solver):
             solver.observer = _AttemptDnsRecorder(self, id.key, attempt)
 
+    @contextmanager
+    def record_dns_wait(self, id: CertificateId, seconds: float) -> Iterator[None]:
+        """Show during the block that the current attempt waits this long for its DNS records to spread."""
+        attempt = self._active[id.key]
+        attempt.record["dns_wait_seconds"] = round(seconds)
+        self._publish_attempt(id.key, attempt)
+        try:
+            yield
+        finally:
+            del attempt.record["dns_wait_seconds"]  # the next step or the outcome publishes this
+
     async def remove_pasted_private_keys(self) -> None:
         """As a new leader, remove the private keys that the first release left in requests."""
         async for entry, value in CooperativeIterator(self._shared.items(PREFIX)):

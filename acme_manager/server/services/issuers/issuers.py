@@ -29,6 +29,7 @@ from acme_manager.domain.certificates.names import validate_names_share_challeng
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.server.dns.challenge import build_txt_record_name
+from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.issuance.issuer import AcmeIssuer, collect_issuer_settings
 from acme_manager.server.issuance.manual import ManualIssuer
 from acme_manager.server.services.issuers.ca_identity import identify_ca
@@ -53,12 +54,12 @@ class IssuerRegistry:
         *,
         http_solver: Callable[[str, HttpStoreConfig | None], ChallengeSolver],
         dns_solver: Callable[[str, str], ChallengeSolver],  # takes a dns_challenge and an owner
-        has_dns_credentials: Callable[[str, str], bool] = lambda _name, _owner: False,
+        dns: DnsSolverFactory | None = None,  # for the automatic choice of a challenge
     ) -> None:
         self._issuers = issuers
         self._http_solver = http_solver
         self._dns_solver = dns_solver
-        self._has_dns_credentials = has_dns_credentials
+        self._dns = dns
 
     def names(self) -> list[str]:
         """Return the configured names, sorted."""
@@ -74,7 +75,7 @@ class IssuerRegistry:
             {name: ConfiguredIssuer(configs[name], self.get(name)) for name in self._issuers if name in configs},
             http_solver=self._http_solver,
             dns_solver=methods.create_solver,
-            has_dns_credentials=methods.dns.has_credentials_for,
+            dns=methods.dns,
         )
 
     def is_current(self, name: str, issuer: Issuer) -> bool:
@@ -169,10 +170,20 @@ class IssuerRegistry:
             )
         return config.dns_challenge, config.http_challenge
 
+    async def refresh_automatic_challenge(self, certificate: Certificate) -> None:
+        """Look up the CNAME delegations on which the automatic choice of a certificate's challenge depends."""
+        if certificate.dns_challenge or certificate.http_challenge or self.is_private_ca(certificate.issuer):
+            return
+        issuer = self._issuers.get(certificate.issuer)
+        if self._dns is not None and issuer is not None and issuer.config.selects_challenge:
+            with suppress(InvalidRequest):  # invalid names, which `solver_for` reports
+                await self._dns.look_up_delegations(certificate.identifiers, certificate.owner)
+
     def _prefers_dns_challenge(self, certificate: Certificate) -> bool:
         identifiers = certificate.identifiers
         return any(identifier.wildcard for identifier in identifiers) or all(
-            self._has_dns_credentials(identifier.value, certificate.owner) for identifier in identifiers
+            self._dns is not None and self._dns.can_validate(identifier.value, certificate.owner)
+            for identifier in identifiers
         )
 
     def _get_configured(self, name: str) -> ConfiguredIssuer:

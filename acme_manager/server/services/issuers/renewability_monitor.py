@@ -116,7 +116,7 @@ class RenewabilityMonitor:
                 continue
             targets = known.targets if known else ()
             with trio.move_on_after(_LOOKUP_TIMEOUT_SECONDS), suppress(DnsFailed):
-                targets = await self._dns.lookup.find_txt_record_targets(name)
+                targets = await self._dns.follow_delegation(name)
             self._delegations[name] = _Delegation(targets, trio.current_time())
 
     async def run_forever(self) -> None:

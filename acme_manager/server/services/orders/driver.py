@@ -60,6 +60,7 @@ _MAX_CHALLENGE_RETRIES = 5  # at a CA that reports a failed attempt only after i
 _MAX_VALIDATION_POLL_SECONDS = 120.0  # between polls while callers wait for validation
 _SHORT_WAIT_SECONDS = 10.0  # callers wait at most this long if the CA asks for more time than they have
 _FINAL_POLL_MARGIN_SECONDS = 1.0  # reserved for one last poll before the callers' deadline
+_MIN_VALIDATION_SECONDS = 30.0  # that a wait for DNS must leave to the CA
 _DEFAULT_RETRY_SECONDS = 5.0  # after a request without a response
 _MAX_CA_SILENCE_SECONDS = 3600.0  # maximum poll interval, and maximum time without a usable response
 _MAX_URGENT_WAIT_SECONDS = 600.0  # for a certificate, if a fallback CA can replace a revoked or expired version
@@ -233,6 +234,12 @@ class ActiveOrder:
         await trio.sleep_until(self.deadline - _FINAL_POLL_MARGIN_SECONDS)
         if self._stage == _STAGE_PRESENTING:
             await self.continue_in_background(_SHORT_WAIT_SECONDS)
+
+    async def wait_for_dns(self, seconds: float) -> None:
+        """Wait for DNS records to spread; in the background if the CA would have too little time left afterwards."""
+        if trio.current_time() + seconds + _MIN_VALIDATION_SECONDS > self.deadline:
+            await self.continue_in_background(_SHORT_WAIT_SECONDS)
+        await trio.sleep(seconds)
 
     async def continue_in_background(self, next_poll_seconds: float) -> None:
         """Continue without the callers, and inform them that the next poll is in `next_poll_seconds`.

@@ -10,7 +10,7 @@ versions of the stored secret whether the certificate has already been stored (r
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, nullcontext
 from datetime import datetime
 from functools import partial
 
@@ -35,7 +35,7 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.plugin_runner import PluginFailed
 from acme_manager.common.ports.challenges import ChallengeSolver
-from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
+from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderSlot, PlacedOrder
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import choose_uid
@@ -52,6 +52,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
@@ -385,6 +386,7 @@ class IssuanceService:
         requested = record.certificate
         ordered = record.ordered
         placed = record.order
+        await self.deps.issuers.refresh_automatic_challenge(ordered)
         solver = self.deps.issuers.solver_for(ordered)
         if placed.url:
             spooled_chain = self.spool.load(requested.id, placed.url)
@@ -398,7 +400,9 @@ class IssuanceService:
             await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
             # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
-            issuer = await self._acquire_issuer_slot(ordered.issuer, slot)
+            issuer, order_slot = await self._acquire_issuer_slot(ordered.issuer, slot)
+            if isinstance(solver, Dns01Solver):
+                solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot)
             order.ca = self.version_checker.find_configured_ca(ordered.issuer)
             await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.deps.state
@@ -422,6 +426,13 @@ class IssuanceService:
                 with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 raise
+
+    async def _wait_for_dns(self, order: ActiveOrder, slot: OrderSlot | None, seconds: float) -> None:
+        can_publish = self.deps.ring.get_data_format() >= formats.DNS_WAIT_PROGRESS
+        with self.attempts.record_dns_wait(order.record.certificate.id, seconds) if can_publish else nullcontext():
+            await order.wait_for_dns(seconds)
+        if slot is not None:
+            slot.excluded_seconds += seconds
 
     @contextmanager
     def _record_status(self, issuer_name: str, issuer: Issuer, solver: ChallengeSolver) -> Iterator[None]:
@@ -475,13 +486,13 @@ class IssuanceService:
                 )
                 raise OrderRejectedByHook(f"the certificate was not ordered: {reason}")
 
-    async def _acquire_issuer_slot(self, issuer_name: str, slot: AsyncExitStack) -> Issuer:
-        """Return the issuer once it has a slot. Raises InvalidRequest if it has left the configuration meanwhile."""
+    async def _acquire_issuer_slot(self, issuer_name: str, slot: AsyncExitStack) -> tuple[Issuer, OrderSlot | None]:
+        """Return the issuer and its slot. Raises InvalidRequest if the issuer has left the configuration meanwhile."""
         while True:
             issuer = self.deps.issuers.get(issuer_name)
-            await slot.enter_async_context(issuer.acquire_order_slot())
+            order_slot = await slot.enter_async_context(issuer.acquire_order_slot())
             if self.deps.issuers.is_current(issuer_name, issuer):
-                return issuer
+                return issuer, order_slot
             await slot.aclose()  # a configuration reload replaced the issuer
 
     def build_stored_certificate(

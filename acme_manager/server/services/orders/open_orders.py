@@ -126,6 +126,7 @@ class OpenOrders:
 
     async def _remove_challenge_responses(self, record: OrderRecord) -> None:
         """Remove an order's challenge responses. Raises ChallengeFailed."""
+        await self.deps.issuers.refresh_automatic_challenge(record.ordered)
         try:
             solver = self.deps.issuers.solver_for(record.ordered)
         except InputRejected as error:  # its issuer or its provider is no longer configured

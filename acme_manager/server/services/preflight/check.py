@@ -241,7 +241,7 @@ class PreflightChecker:
         """Return True if DNS credentials can validate an authorized request whose HTTP challenge is unreachable."""
         request = PreflightRequest.from_params(caller, params)
         _, responder = self.deps.issuers.resolve_challenges(request.certificate)
-        if not (responder and all(self.dns.has_credentials_for(name.value, caller.username) for name in request.names)):
+        if not (responder and await self.dns.look_up_delegations(request.names, caller.username)):
             return False
         results = await self._run_order_checks(request, {"challenge"}, may_probe=True)
         # A check that passed or could not run has no remedy. The CA follows a redirect, unlike the probe.

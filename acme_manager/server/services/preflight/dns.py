@@ -251,6 +251,7 @@ async def check_challenge_setup(
     """
     if not identifiers:
         return []  # another check reports invalid names
+    await issuers.refresh_automatic_challenge(requested)
     dns_challenge, responder = issuers.resolve_challenges(requested)
     method = _get_challenge_type(dns_challenge, responder)
     if method == NO_CHALLENGE:
@@ -316,6 +317,7 @@ async def check_caa_records(
 ) -> list[PreflightResult]:
     """Check that CAA records let the CA issue for each name, to our account and with the method that will be used."""
     method = ""
+    await issuers.refresh_automatic_challenge(request.certificate)
     with suppress(InvalidRequest):  # reported by check_challenge_setup
         method = _get_challenge_type(*issuers.resolve_challenges(request.certificate))
     verdicts = await evaluate_caa_for_names(

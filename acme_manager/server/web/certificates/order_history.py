@@ -42,6 +42,7 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
     is_order = record.get("reason") != REVOKE_AND_DELETE_REASON
     return {
         **dict.fromkeys(("reason", "issuer", "error", "retry_error", "problem", "records"), ""),
+        "dns_wait_seconds": 0,
         **record,
         "severity": severity,
         "label": label,

@@ -246,7 +246,7 @@ def test_unknown_provider_error_suggests_alternatives(tmp_path: Path) -> None:
         assert caught.value.where == "dns_challenge"
 
 
-async def test_provider_that_removes_all_values_waits_for_other_orders(tmp_path: Path) -> None:
+async def test_removal_of_a_leftover_waits_for_orders_if_provider_removes_all_values(tmp_path: Path) -> None:
     """lego removes all values of a name at Azure, Google Cloud, NS1 and many other providers."""
     zone = tmp_path / "zone"
     configured_plugin = plugin(tmp_path, f'case $1 in present) echo "$3" >>{zone} ;; cleanup) rm {zone} ;; esac')
@@ -256,12 +256,9 @@ async def test_provider_that_removes_all_values_waits_for_other_orders(tmp_path:
     solvers = DnsSolverFactory(settings, {}, DnsMetrics(CollectorRegistry()), providers)
     first, second = (TxtRecord("mine", NAME, value) for value in ("first", "second"))
     async with solvers.create_solver("mine").present([second.to_challenge_record()]):
-        async with solvers.create_solver("mine").present([first.to_challenge_record()]):
-            pass
-        assert zone.read_text().split() == ["second", "first"]
-        assert list(solvers.record_state.leftover_records) == [first]  # to be removed later
         with pytest.raises(DnsFailed, match="another order uses the same name"):
             await solvers.remove_record(first)
+        assert zone.read_text().split() == ["second"]
     assert not zone.exists()
 
 

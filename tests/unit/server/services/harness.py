@@ -254,7 +254,7 @@ async def open_harness(
             builtin_solvers={"kvring": challenges}, settings=settings, clock=clock
         ).get_solver,
         dns_solver=lambda _name, _owner: challenges,
-        has_dns_credentials=solvers.has_credentials_for,
+        dns=solvers,
     )
     runner = PluginRunner(PluginMetrics(registry), clock)
     if lookup or fallback:

@@ -102,6 +102,7 @@ DISTANT_FAILURE = AcmeProblemDocument(f"{ACME}dns", "During secondary validation
 SPECIFIC_CAUSES = {
     "not ACME": ("ca_unavailable", NonAcmeResponse("test", "new order", GATEWAY_RESPONSE)),
     "secondary validation": ("dns", errors.DomainValidationFailed("refused", DISTANT_FAILURE)),
+    "record missed": ("dns", errors.DnsRecordMissed("refused", AcmeProblemDocument(f"{ACME}dns", "NXDOMAIN"))),
     "CA stalled": ("ca_unavailable", errors.OrderStalled("the CA is still validating the names")),
     "CA directory": ("ca_unavailable", CaDirectoryForbidden("specified role not allowed by ACME policy")),
     "CA error": ("ca_unavailable", CaInternalError("the CA answered 500")),
