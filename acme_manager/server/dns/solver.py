@@ -418,6 +418,7 @@ class Dns01Solver:
         self.on_record_result: Callable[[TxtRecord, DnsFailed | None], None] = lambda _record, _error: None
         # Called with the seconds for which visible records must spread before the CA may validate.
         self.wait_before_validation: Callable[[float], Awaitable[None]] = trio.sleep
+        self.waits_only_after_miss = False
         self.queued_seconds = 0.0  # spent waiting for other orders
         self.type = DNS_01_TYPE  # or its variant for several accounts
 
@@ -509,6 +510,7 @@ class Dns01Solver:
             stack.enter_context(self._factory.lookup.tcp_pool.keep_alive())
             batch = await self._reserve_batch(txt_records, required, stack)
             visible: Sequence[TxtRecord] = ()
+            delay = 0.0
             try:
                 async with self._add_zone_diagnosis_to_errors(batch):
                     written = await map_concurrently(
@@ -517,7 +519,9 @@ class Dns01Solver:
                     present = [record for record in written if record is not None]
                     propagation = await self._wait_for_propagation(present, write_errors)
                 visible = present if propagation.was_seen else ()
-                delay = self._record_state.validation_delays.get_seconds(present, self._factory.lookup)
+                delay = self._record_state.validation_delays.get_seconds(
+                    present, self._factory.lookup, only_after_miss=self.waits_only_after_miss
+                )
                 if delay:
                     await self.wait_before_validation(delay)
                 await self._value_slots.learn_limits_and_wait_for_cache_expiry(present, propagation)
@@ -530,7 +534,7 @@ class Dns01Solver:
             except DomainValidationFailed as error:
                 if visible and is_missing_record_problem(error.problem):
                     raise self._record_state.validation_delays.record_miss(
-                        visible, self._factory.lookup, error
+                        visible, self._factory.lookup, error, delay
                     ) from error
                 raise
             finally:

@@ -56,20 +56,20 @@ class ValidationDelays:
     def __init__(self) -> None:
         self._raised_delays = ExpiringCache[float](_RAISED_DELAY_TTL_SECONDS, _MAX_RAISED_DELAYS)
 
-    def get_seconds(self, records: Collection[TxtRecord], lookup: DnsLookup) -> float:
+    def get_seconds(self, records: Collection[TxtRecord], lookup: DnsLookup, *, only_after_miss: bool = False) -> float:
         """Return the delay for records that are validated together."""
         delays = [
-            self._raised_delays.get(record.name) or _get_default_delay(record.provider)
+            self._raised_delays.get(record.name) or (0.0 if only_after_miss else _get_default_delay(record.provider))
             for record in records
             if _may_delay(record, lookup)
         ]
         return max(delays, default=0.0)
 
     def record_miss(
-        self, records: Collection[TxtRecord], lookup: DnsLookup, error: DomainValidationFailed
+        self, records: Collection[TxtRecord], lookup: DnsLookup, error: DomainValidationFailed, waited_seconds: float
     ) -> DnsRecordMissed:
         """Double the delay of visible records that the CA has not found, and return the error that says so."""
-        delay = min(max(2 * self.get_seconds(records, lookup), HOSTED_DELAY_SECONDS), _MAX_DELAY_SECONDS)
+        delay = min(max(2 * waited_seconds, HOSTED_DELAY_SECONDS), _MAX_DELAY_SECONDS)
         names = {record.name for record in records if _may_delay(record, lookup)}
         for name in names:
             self._raised_delays.put(name, delay)

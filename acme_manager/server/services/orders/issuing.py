@@ -403,6 +403,8 @@ class IssuanceService:
             issuer, order_slot = await self._acquire_issuer_slot(ordered.issuer, slot)
             if isinstance(solver, Dns01Solver):
                 solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot)
+                # Many ACME clients give up within a minute, so a needless wait would fail each of their orders.
+                solver.waits_only_after_miss = requested.renewer is Renewer.CLIENT
             order.ca = self.version_checker.find_configured_ca(ordered.issuer)
             await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.deps.state

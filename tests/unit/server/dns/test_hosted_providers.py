@@ -77,8 +77,9 @@ class Site:
         challenges = [Challenge(parse_identifier(domain), "dns-01", "token", f"token.{domain}") for domain in domains]
         return solver, await solver.plan_records(challenges)
 
-    async def order(self, *domains):
+    async def order(self, *domains, for_acme_client=False):
         solver, records = await self.plan(*domains)
+        solver.waits_only_after_miss = for_acme_client
         while records:
             async with solver.present(records) as deferred:
                 await self.zone.validate([record for record in records if record not in deferred])
@@ -115,12 +116,21 @@ async def test_retries_wait_longer_after_the_ca_has_missed_a_visible_record(auto
     await site.order("example.com")
 
 
+async def test_order_of_an_acme_client_waits_only_after_a_miss(autojump_clock):
+    await Site(ca_lag=0, local_lag=0).order("example.com", for_acme_client=True)
+    assert elapsed() < 30
+    site = Site(ca_lag=50, local_lag=0)
+    with pytest.raises(DnsRecordMissed, match="the next attempt waits 60 s"):
+        await site.order("example.com", for_acme_client=True)
+    await site.order("*.example.com", for_acme_client=True)
+
+
 async def test_order_shows_the_delay_and_does_not_blame_the_ca_for_it(monkeypatch, autojump_clock):
     async with open_harness() as harness:
         await Zone().connect(harness)
         slot = OrderSlot()
         harness.ca.slots = nullcontext(slot)
-        monkeypatch.setattr(harness.base.solvers.record_state.validation_delays, "get_seconds", lambda *_: 60)
+        monkeypatch.setattr(harness.base.solvers.record_state.validation_delays, "get_seconds", lambda *_, **__: 60)
         attempts = harness.services.activity.attempts
         await harness.certificates.begin_request(ALICE, PARAMS)
         await trio.sleep(30)
