@@ -191,11 +191,11 @@ class CertificateNameResolver:
             if state.certificates.get(CertificateId(account.owner, name=name).key) is None
         )
 
-    async def find_newest_certificate(self, account: AcmeAccount, names: Iterable[str]) -> Certificate | None:
-        """Return the account's last issued certificate with exactly these names, of any key type."""
+    async def list_certificates_of_token(self, account: AcmeAccount, names: Iterable[str]) -> list[Certificate]:
+        """Return the certificates with exactly these names, of all accounts that have an account's token."""
         candidates = await self._list_with_names(account.owner, frozenset(names))
-        of_account = (certificate for certificate in candidates if certificate.acme_account == account.id)
-        return max(of_account, key=attrgetter("issued_at"), default=None)
+        account_ids = self.accounts.get_accounts_of_token(account.token)
+        return [certificate for certificate in candidates if certificate.acme_account in account_ids]
 
     async def _list_with_names(self, owner: str, names: frozenset[str]) -> list[Certificate]:
         hash_matches = sorted(await self._by_owner_and_names.get_all(hash((owner, names))), key=attrgetter("key"))

@@ -252,7 +252,7 @@ class AcmeOrderService:
         )
         self._authorize_certificate(token, certificate)
         await self._run_preflight_checks(token, certificate, ca_metadata)
-        newest = await self.name_resolver.find_newest_certificate(account, (identifier.value for identifier in names))
+        earlier = await self.name_resolver.list_certificates_of_token(account, (name.value for name in names))
         order_limits.check_open_names(self.orders, token.username, len(names))
         order = AcmeOrder(
             id=secrets.token_urlsafe(16),
@@ -268,7 +268,7 @@ class AcmeOrderService:
             client=client,
             created_at=to_unix_milliseconds(now),
         )
-        self.renewal_loops.admit_order(self.services, order, address, newest)
+        self.renewal_loops.admit_order(self.services, order, token.id, address, earlier)
         self.orders.publish_order(order)
         return order
 

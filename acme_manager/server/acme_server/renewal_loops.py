@@ -2,12 +2,15 @@
 
 A client is an account at one address. The client has a token bucket for each issuer and set of names, and spends one
 token for each version that it renews early. Retries and simultaneous orders see the same version, so they count once.
+
+At a CA that limits the certificates for a set of names, all accounts of one API token at one address are one client:
+a container without a volume registers again at each restart.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 
@@ -56,22 +59,30 @@ class RenewalLoopGuard:
         """Keep this node's copy of the counts up to date while the block runs."""
         return self._counts.subscribed()
 
-    def admit_order(self, services: Services, order: AcmeOrder, address: str, newest: Certificate | None) -> None:
-        """Count a new order if it renews `newest` early, which is the account's last certificate with the same names.
+    def admit_order(
+        self, services: Services, order: AcmeOrder, token_id: str, address: str, earlier: Sequence[Certificate]
+    ) -> None:
+        """Count a new order if it is an early renewal. `earlier` are the token's certificates with the same names.
 
         Raises AcmeProblem if the client has to wait, and NotLeader, NoQuorum.
         """
         if self._deps.ring.get_data_format() < formats.RENEWAL_LOOPS:
             return
+        budgets = services.limits.budgets
+        ca_limits = budgets.get_limits(order.issuer)
+        client_id = token_id
+        if ca_limits.certificates_per_set is None:
+            client_id = order.account
+            earlier = [certificate for certificate in earlier if certificate.acme_account == order.account]
+        newest = max(earlier, key=lambda certificate: certificate.issued_at, default=None)
         if newest is None or not self._is_early_renewal(services, order, newest):
             return
-        key = _build_count_key(order, address)
+        key = _build_count_key(order, client_id, address)
         count = self._counts.get(key)
         if count is not None and count.serial == newest.serial:
             return
         now = self._deps.clock.now()
-        budgets = services.limits.budgets
-        limit = _choose_limit(budgets.get_limits(order.issuer))
+        limit = _choose_limit(ca_limits)
         full_at = count.full_at if count else now
         wait_seconds = limit.compute_wait_for_tokens(full_at, now).total_seconds()
         if count is not None and wait_seconds:
@@ -80,7 +91,7 @@ class RenewalLoopGuard:
             raise AcmeProblem(
                 "rateLimited",
                 "renewal loop: this client keeps renewing new certificates for the same names. Correct the client's "
-                "renewal setting, such as renewBefore or --force-renewal, or try again after "
+                "renewal setting, such as renewBefore, --force-renewal or --dry-run, or try again after "
                 f"{budgets.format_wait_end(wait_seconds)}",
                 retry_after=wait_seconds,
             )
@@ -123,8 +134,8 @@ class RenewalLoopGuard:
         return plan is None or now < plan.due
 
 
-def _build_count_key(order: AcmeOrder, address: str) -> str:
-    parts = [order.account, address, order.issuer, *sorted(order.names)]
+def _build_count_key(order: AcmeOrder, client_id: str, address: str) -> str:
+    parts = [client_id, address, order.issuer, *sorted(order.names)]
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()
 
 

@@ -241,8 +241,14 @@ class DnsLookup:
         child_name = f"_.{name}"
         wildcard_values = await fetch_values(child_name) if len(child_name) <= MAX_DNS_NAME_LENGTH else frozenset()
         values = await fetch_values(name)
-        # A zone's apex exists, but often has the same SPF record as a wildcard below the apex.
-        is_from_wildcard = values == wildcard_values and (name.startswith("_") or await self.find_zone(name) != name)
+        if values != wildcard_values:
+            return values
+        if not values or name.startswith("_"):
+            return frozenset()
+        # An existing name often has the same SPF record as a wildcard below that name. A name that a wildcard covers
+        # is no zone's apex, and has the same values as its siblings.
+        sibling_name = f"_.{name.partition('.')[2]}"
+        is_from_wildcard = await self.find_zone(name) != name and await fetch_values(sibling_name) == values
         return frozenset() if is_from_wildcard else values
 
     async def check_dnssec_signatures(self, name: str) -> None:

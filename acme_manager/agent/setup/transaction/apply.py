@@ -81,7 +81,7 @@ class WebServerTransaction:
             self.interruption.ignore()
             report = self._roll_back(comparison, modules, was_listening=bool(listening))
             if isinstance(error, AcmeManagerError | OSError):
-                raise ChangeRolledBack(f"{error}\n{report}") from None
+                raise ChangeRolledBack(f"{error}\n{report}") from None  # noqa: ASYNC104 not for a cancellation
             error.add_note(report)
             raise
 

@@ -402,7 +402,7 @@ class IssuanceService:
             # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
             issuer, order_slot = await self._acquire_issuer_slot(ordered.issuer, slot)
             if isinstance(solver, Dns01Solver):
-                solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot)
+                solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot, solver)
                 # Many ACME clients give up within a minute, so a needless wait would fail each of their orders.
                 solver.waits_only_after_miss = requested.renewer is Renewer.CLIENT
             order.ca = self.version_checker.find_configured_ca(ordered.issuer)
@@ -429,12 +429,15 @@ class IssuanceService:
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 raise
 
-    async def _wait_for_dns(self, order: ActiveOrder, slot: OrderSlot | None, seconds: float) -> None:
+    async def _wait_for_dns(
+        self, order: ActiveOrder, slot: OrderSlot | None, solver: Dns01Solver, seconds: float
+    ) -> None:
         can_publish = self.deps.ring.get_data_format() >= formats.DNS_WAIT_PROGRESS
         with self.attempts.record_dns_wait(order.record.certificate.id, seconds) if can_publish else nullcontext():
             await order.wait_for_dns(seconds)
         if slot is not None:
-            slot.excluded_seconds += seconds
+            slot.excluded_seconds += seconds + solver.queued_seconds
+            solver.queued_seconds = 0.0  # the next batch of records queues again
 
     @contextmanager
     def _record_status(self, issuer_name: str, issuer: Issuer, solver: ChallengeSolver) -> Iterator[None]:

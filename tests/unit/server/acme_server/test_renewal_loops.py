@@ -90,6 +90,23 @@ async def test_hosts_that_order_the_same_names_once_are_no_loop(distinct: str) -
         assert not await is_reported(server)
 
 
+@pytest.mark.parametrize(("limits", "expected_count"), [("letsencrypt", 4), ("none", MAX_ORDERS)])
+async def test_restarts_with_new_accounts_are_a_loop_only_at_a_ca_with_a_limit(limits, expected_count) -> None:
+    clock = MovableClock()
+    async with open_acme_test_server(clock=clock) as server:
+        with_limits(server.harness.services.settings, limits)
+        eab = await server.eab(await server.token())
+        for _ in range(MAX_ORDERS):
+            clock.at += timedelta(seconds=10)
+            client = server.client()
+            await client.register(eab)
+            response, order = await client.order(NAME)
+            if response.status_code == 201:
+                await client.post(order["finalize"], {"csr": csr_for(NAME)})
+        assert len(server.harness.ca.placed) == expected_count
+        assert await is_reported(server) == (expected_count < MAX_ORDERS)
+
+
 async def test_simultaneous_orders_and_the_renewals_of_their_certificates_are_no_loop() -> None:
     async with open_acme_test_server() as server:
         with_limits(server.harness.services.settings, "letsencrypt")

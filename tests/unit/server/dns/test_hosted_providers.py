@@ -177,6 +177,13 @@ async def test_spf_record_at_a_cname_target_survives_an_order_and_its_recovery(a
     assert findings[0].ok is False
 
 
+async def test_spf_record_is_not_mistaken_for_that_of_a_wildcard_below_its_name(autojump_clock):
+    site = Site("gcloud", com=f'app 60 TXT "{SPF}"\n*.app 60 TXT "{SPF}"', org="* 60 CNAME app.example.com.")
+    with pytest.raises(DnsFailed, match="has other TXT records"):
+        await site.order("www.example.org")
+    assert site.max_record_count == 0
+
+
 async def test_record_that_is_added_during_an_order_survives(autojump_clock):
     site = Site("gcloud", local_lag=0)
     solver, records = await site.plan("example.com")
