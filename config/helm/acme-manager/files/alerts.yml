@@ -451,7 +451,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are delayed by its rate limits"
-          description: "{{ $value }} certificates are due for renewal, but are held back to stay within the CA's rate limits. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits."
+          description: "{{ $value }} certificates are due for renewal, but are held back to stay within the CA's rate limits. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits. If the limit counts failed authorizations, fix the validation first."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: IssuerPaused
@@ -462,7 +462,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} has asked this server to pause its orders"
-          description: "The CA responded with rateLimited or Retry-After. Orders resume at {{ $value | humanizeTimestamp }}. For details, call GET /api/v1/issuers. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits."
+          description: "The CA responded with rateLimited or Retry-After. Orders resume at {{ $value | humanizeTimestamp }}. For details, call GET /api/v1/issuers. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits. If the limit counts failed authorizations, fix the validation first."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: VaultFailing
