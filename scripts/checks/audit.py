@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import httpx
 import trio
+from packaging.version import InvalidVersion, Version
 
 from acme_manager.common.net.errors import describe_connection_error
 from acme_manager.common.util.clock import SystemClock
@@ -26,6 +27,7 @@ from scripts.support.go_binaries import GO_PROGRAMS, OPENBAO, GoBinaryError
 _LOCKS = Path(__file__).parents[2] / "config/locks"
 _SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get
 _OSV_QUERY_URL = "https://api.osv.dev/v1/querybatch"
+_OSV_ADVISORY_URL = "https://api.osv.dev/v1/vulns/"
 _MAX_QUERIES_PER_REQUEST = 1000  # the limit of OSV
 _PYPI = "https://pypi.org/simple"
 _JSON = "application/vnd.pypi.simple.v1+json"
@@ -98,10 +100,31 @@ async def find_vulnerabilities(client: httpx.AsyncClient, releases: Iterable[Rel
         del pending[:_MAX_QUERIES_PER_REQUEST]
         response = await client.post(_OSV_QUERY_URL, json={"queries": [query for _, query in batch]})
         for (release, query), result in zip(batch, _content(response)["results"], strict=True):
-            links_by_release[release] += [f"https://osv.dev/{advisory['id']}" for advisory in result.get("vulns", [])]
+            for advisory in result.get("vulns", []):
+                if not await _is_fixed_in_openbao(client, advisory["id"], release):
+                    links_by_release[release].append(f"https://osv.dev/{advisory['id']}")
             if result.get("next_page_token"):
                 pending.append((release, {**query, "page_token": result["next_page_token"]}))
     return [f"{release}: {', '.join(links)}" for release, links in links_by_release.items() if links]
+
+
+async def _is_fixed_in_openbao(client: httpx.AsyncClient, advisory_id: str, release: Release) -> bool:
+    """Return True if an advisory matches only because Go's database has the 2.x fix outside its standard ranges."""
+    if release.name != OPENBAO.repository:
+        return False
+    response = await client.get(_OSV_ADVISORY_URL + advisory_id)
+    if not response.is_success:
+        return False
+    last_events = [
+        custom_range["events"][-1]
+        for affected in _content(response)["affected"]
+        if affected["package"]["name"] == release.name
+        for custom_range in affected.get("ecosystem_specific", {}).get("custom_ranges", [])
+    ]
+    try:
+        return bool(last_events) and all(Version(event["fixed"]) <= Version(release.version) for event in last_events)
+    except (KeyError, InvalidVersion):  # no fix, or a fix that only a commit identifies
+        return False
 
 
 async def find_abandoned_libraries(

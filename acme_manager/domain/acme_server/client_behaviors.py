@@ -31,6 +31,8 @@ class AcmeClientBehavior(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
     """The error types after which the client stops trying, although the cause may be fixed outside the client."""
     gives_up_on_429: bool = False
     """The client treats the status 429 as a permanent rejection."""
+    waits_for_minutes: bool = False
+    """By default, the client waits at least five minutes for an order."""
     caches_profiles: bool = True
     """The client may keep the directory, and refuse to order a profile that its copy doesn't list."""
 
@@ -48,3 +50,9 @@ def load_client_behaviors() -> Sequence[AcmeClientBehavior]:
 def identify_client(user_agent: str) -> AcmeClientBehavior:
     """Return the behavior of the client that sends a User-Agent header."""
     return next((client for client in load_client_behaviors() if client.user_agent in user_agent), UNKNOWN_CLIENT)
+
+
+def waits_for_minutes(program: str) -> bool:
+    """Return True if a client is known to wait for a slow order. `program` is the first word of its User-Agent."""
+    patient_clients = (client for client in load_client_behaviors() if client.waits_for_minutes)
+    return any(client.user_agent in program or program.startswith(client.name) for client in patient_clients)

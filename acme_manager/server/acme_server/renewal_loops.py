@@ -91,7 +91,8 @@ class RenewalLoopGuard:
             raise AcmeProblem(
                 "rateLimited",
                 "renewal loop: this client keeps renewing new certificates for the same names. Correct the client's "
-                "renewal setting, such as renewBefore, --force-renewal or --dry-run, or try again after "
+                "renewal setting, such as renewBefore, --force-renewal or --dry-run, give each host at this address "
+                "its own token, or try again after "
                 f"{budgets.format_wait_end(wait_seconds)}",
                 retry_after=wait_seconds,
             )

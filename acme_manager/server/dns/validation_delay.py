@@ -45,9 +45,9 @@ _SELF_HOSTED_PROVIDERS = frozenset(
     }
 )
 _CUSTOM_PROVIDERS = frozenset({"exec", "httpreq"})  # like plugins, these may write to any kind of name server
-_MISSING_RECORD_PATTERN = re.compile(
-    r"NXDOMAIN looking up TXT|(no|incorrect) TXT record|correct value not found|retrieving TXT.*NXDOMAIN", re.IGNORECASE
-)
+# Each CA has its own words for a missing record, so every error about the record counts unless the lookup has failed.
+_RECORD_PATTERN = re.compile(r"\bTXT\b|correct value not found", re.IGNORECASE)
+_FAILED_LOOKUP_PATTERN = re.compile(r"SERVFAIL|refused|time(d )?out|DNSSEC|networking error", re.IGNORECASE)
 
 
 class ValidationDelays:
@@ -83,7 +83,8 @@ def is_missing_record_problem(problem: AcmeProblemDocument | None) -> bool:
     """Return True if the CA has received an answer without the TXT value, as opposed to a timeout or SERVFAIL."""
     if problem is None:
         return False
-    if problem.code == "incorrectResponse" or _MISSING_RECORD_PATTERN.search(problem.detail):
+    lacks_record = _RECORD_PATTERN.search(problem.detail) and not _FAILED_LOOKUP_PATTERN.search(problem.detail)
+    if problem.code == "incorrectResponse" or lacks_record:
         return True
     return any(map(is_missing_record_problem, problem.subproblems))
 

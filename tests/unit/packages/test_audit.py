@@ -146,3 +146,17 @@ def test_libraries_are_asked_for_by_their_normalized_names() -> None:
 
 def test_every_accepted_library_is_shipped() -> None:
     assert set(audit.ACCEPTED) - set(audit.read_shipped_libraries()) == set()
+
+
+@pytest.mark.parametrize(("shipped", "is_reported"), [("2.4.0", True), ("2.10.0", False)])
+async def test_openbao_fix_outside_the_standard_ranges_counts(shipped, is_reported) -> None:
+    def answer_like_go_database(request: httpx.Request) -> httpx.Response:
+        if request.method == "POST":
+            return httpx.Response(200, json={"results": [{"vulns": [{"id": "GO-1"}]}]})
+        ranges = {"custom_ranges": [{"events": [{"introduced": "0"}, {"fixed": "2.4.1"}]}]}
+        affected = {"package": {"name": audit.OPENBAO.repository}, "ecosystem_specific": ranges}
+        return httpx.Response(200, json={"affected": [affected]})
+
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer_like_go_database)) as client:
+        lines = await audit.find_vulnerabilities(client, [audit.Release("Go", audit.OPENBAO.repository, shipped)])
+    assert bool(lines) == is_reported

@@ -36,6 +36,7 @@ from acme_manager.common.errors import (
 from acme_manager.common.plugin_runner import PluginFailed
 from acme_manager.common.ports.challenges import ChallengeSolver
 from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderSlot, PlacedOrder
+from acme_manager.domain.acme_server.client_behaviors import waits_for_minutes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import choose_uid
@@ -404,7 +405,8 @@ class IssuanceService:
             if isinstance(solver, Dns01Solver):
                 solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot, solver)
                 # Many ACME clients give up within a minute, so a needless wait would fail each of their orders.
-                solver.waits_only_after_miss = requested.renewer is Renewer.CLIENT
+                has_client = requested.renewer is Renewer.CLIENT
+                solver.waits_only_after_miss = has_client and not waits_for_minutes(requested.acme_client)
             order.ca = self.version_checker.find_configured_ca(ordered.issuer)
             await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
             state = self.deps.state

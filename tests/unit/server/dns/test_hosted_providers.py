@@ -15,6 +15,7 @@ from acme_manager.common.errors import DnsFailed, DnsRecordMissed, DnsTestPostpo
 from acme_manager.common.ports.challenges import Challenge
 from acme_manager.common.ports.issuance import OrderSlot
 from acme_manager.common.util.concurrency import map_concurrently, run_in_background
+from acme_manager.domain.acme_server.client_behaviors import waits_for_minutes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.actions import dns as dns_actions
@@ -22,6 +23,7 @@ from acme_manager.server.dns.plugin import DnsPluginSessions, PluginDnsProvider
 from acme_manager.server.dns.preflight import check_dns01_prerequisites
 from acme_manager.server.dns.propagation import DnsPropagationChecker, PropagationTiming
 from acme_manager.server.dns.record_state import MAX_PLUGIN_SESSIONS
+from acme_manager.server.dns.validation_delay import is_missing_record_problem
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry
 from tests.fakes.anycast import AnycastZone
 from tests.fakes.clock import elapsed
@@ -234,3 +236,21 @@ async def test_automatic_challenge_follows_a_delegation_into_a_usable_zone(
     solvers.lookup = Site().solvers.lookup  # the CNAME record was deleted
     await issuers.refresh_automatic_challenge(certificate)
     assert issuers.resolve_challenges(certificate)[0] == ""
+
+
+def test_only_clients_with_long_timeouts_get_the_default_wait():
+    assert all(map(waits_for_minutes, ["Caddy/2.6.2", "cert-manager-orders/v1.19.4"]))
+    assert not any(map(waits_for_minutes, ["lego-cli/4.9.1", "CertbotACMEClient/2.1.0", ""]))
+
+
+@pytest.mark.parametrize(
+    ("detail", "is_missing"),
+    [
+        ("DNS problem: NXDOMAIN looking up TXT for _acme-challenge.example.com", True),
+        ("Error retrieving TXT records for DNS challenge (unsuccessful response: 3)", True),
+        ("DNS problem: SERVFAIL looking up TXT for _acme-challenge.example.com", False),
+        ("CAA record for example.com prevents issuance", False),
+    ],
+)
+def test_missed_record_is_recognized_in_the_words_of_several_cas(detail, is_missing):
+    assert is_missing_record_problem(SimpleNamespace(code="dns", detail=detail, subproblems=())) is is_missing
