@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter
 
@@ -29,7 +29,7 @@ from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
-from acme_manager.domain.times import format_utc_time
+from acme_manager.domain.times import format_utc_time, parse_timestamp
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT, is_message_about_down_hosts
 from acme_manager.server.ring.seeds import parse_seed
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
@@ -66,6 +66,7 @@ _WITHOUT_STORAGE = Blockage(explains=Symptoms(causes=("storage", "cluster"), run
 _CA_CERTIFICATE_FAILURES = Symptoms(causes=(PRIVATE_CA, "wrong_certificate", "order_held"))
 # The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
 _DNS_WRITE_FAILURES = ("credentials", "unknown_zone", "dns", "DNS provider unavailable", "TSIG response", "TSIG clock")
+_LEADER_START_PERIOD = timedelta(minutes=1)
 _CLUSTER = Subject(visibility=Visibility.PUBLIC)
 
 
@@ -366,9 +367,8 @@ def iter_dependency_blockages(part: str) -> Iterator[Blockage]:
 def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield the workers whose last run has failed, or whose next run is overdue."""
     now = context.clock.now()
-    has_leader = context.cluster.get_leader_name() is not None
     for run in context.worker_runs.latest_runs():
-        if run.error or (run.is_overdue(now) and (has_leader or not run.leader_only)):
+        if run.error or (run.is_overdue(now) and (not run.leader_only or _has_established_leader(context))):
             key = f"worker {run.worker}"
             shared_cause = run.cause if run.error else "overdue"
             yield Problem(
@@ -385,6 +385,14 @@ def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
                 facts=run,
                 describe=_describe_workers,
             )
+
+
+def _has_established_leader(context: SystemAlertContext) -> bool:
+    """Return True if the cluster has a leader that has had time to load the state and start its workers."""
+    if context.cluster.get_leader_name() is None:
+        return False
+    elected_at = parse_timestamp(context.cluster.get_statistics().get("leader_since") or "")
+    return elected_at is None or abs(context.clock.now() - elected_at) >= _LEADER_START_PERIOD
 
 
 def _describe_workers(problems: Sequence[Problem], reader: Reader) -> Alert:
