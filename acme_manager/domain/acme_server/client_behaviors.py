@@ -53,6 +53,6 @@ def identify_client(user_agent: str) -> AcmeClientBehavior:
 
 
 def waits_for_minutes(program: str) -> bool:
-    """Return True if a client is known to wait for a slow order. `program` is the first word of its User-Agent."""
+    """Return True if a client is known to wait for a slow order. `program` is the product in its User-Agent."""
     patient_clients = (client for client in load_client_behaviors() if client.waits_for_minutes)
     return any(client.user_agent in program or program.startswith(client.name) for client in patient_clients)

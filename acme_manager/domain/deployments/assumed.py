@@ -33,7 +33,7 @@ class CopyState(enum.Enum):
 class DownloadStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The state of a download, which does not change before `until` unless the records do.
 
-    `reminded_since` is set if somebody has to replace the copy, and a new version is available.
+    `reminded_since` is set if the copy must be replaced, and a new version is available.
     """
 
     deployment: Deployment

@@ -16,7 +16,7 @@ from acme_manager.server.services.alerts.node_state import NodeState
 
 
 async def find_outdated_downloads(state: NodeState) -> Sequence[Problem]:
-    """Return each copy that somebody has to replace. The problems predict no outage, so each is notified once."""
+    """Return each copy that must be replaced. The problems predict no outage, so each is notified once."""
     problems = list[Problem]()
     async for row in CooperativeIterator(state.unhealthy_rows):
         if row.has_reason((ReasonCode.COPY_OUTDATED,)):
