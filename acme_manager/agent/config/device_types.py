@@ -121,14 +121,12 @@ DEVICES = (
     DeviceType(
         "OpenBao, HashiCorp Vault",
         hook="vault",
-        test_status=TESTED_WITH_DEVICE,
         required_variables=("VAULT_ADDR", "VAULT_TOKEN", "VAULT_PREFIX: secret/data"),
         common_variables=('VAULT_KV_V2: "1"',),
     ),
     DeviceType(
         "Palo Alto PAN-OS, Panorama",
         hook="panos",
-        test_status=TESTED_WITH_MOCK,
         required_variables=("PANOS_HOST",),
         common_variables=("PANOS_USER", "PANOS_PASS"),
     ),
