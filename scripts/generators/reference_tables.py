@@ -14,7 +14,6 @@ from typing import Any
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.device_types import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
 from acme_manager.common.cli.goflags import format_flag_value
 from acme_manager.common.config.embedded import KubernetesConfig
@@ -40,6 +39,8 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
+from acme_manager.domain.targets.catalogue import load_targets
+from acme_manager.domain.targets.model import Target, TargetGroup, list_placeholders
 from acme_manager.server.dns.lego_providers import load_lego_providers
 from acme_manager.server.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
 from acme_manager.server.dns.registry import DnsProviderRegistry
@@ -196,12 +197,12 @@ def _build_destination_program_rows(_present: Rows) -> Rows:
     rows = [
         [
             device.name,
-            device.test_status,
+            device.tested,
             f"[`{device.program}`](../reference/destination-programs.md#{device.program})",
             device.limitations,
         ]
-        for device in DEVICES
-        if not device.hook
+        for device in load_targets(TargetGroup.REMOTE)
+        if not device.acmesh_hook
     ]
     return [["Device", "Tested", "`program`", "Limits"], *rows]
 
@@ -211,26 +212,24 @@ def _build_deploy_hook_rows(_present: Rows) -> Rows:
     rows = [
         [
             device.name,
-            device.test_status,
-            f"`{device.hook}`",
+            device.tested,
+            f"`{device.acmesh_hook}`",
             _format_device_variables(device),
             _format_device_limits(device),
         ]
-        for device in DEVICES
-        if device.hook
+        for device in load_targets(TargetGroup.REMOTE)
+        if device.acmesh_hook
     ]
     return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
 
 
-def _format_device_limits(device: DeviceType) -> str:
-    return ", ".join(
-        filter(None, (device.limitations, device.key_type_prefix and f"{device.key_type_prefix.upper()} keys"))
-    )
+def _format_device_limits(device: Target) -> str:
+    return ", ".join(filter(None, (device.limitations, "RSA keys" if device.key_types else "")))
 
 
-def _format_device_variables(device: DeviceType) -> str:
+def _format_device_variables(device: Target) -> str:
     """Return the required and the commonly used variables; those with a suggested value come last."""
-    variables = sorted((*device.required_variables, *device.common_variables), key=lambda variable: ":" in variable)
+    variables = [name if list_placeholders(value) else f"{name}: {value}" for name, value in device.env.items()]
     return ", ".join(f"`{variable}`" for variable in variables)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.config.device_types import describe_unsupported_key_type, get_certificate_slots
+from acme_manager.agent.config.destination_checks import describe_unsupported_key_type, get_certificate_slots
 from acme_manager.agent.config.model import (
     CommonSection,
     ConfiguredCertificate,

@@ -14,7 +14,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.agent.config.device_types import describe_missing_variables, describe_unsupported_key_type
+from acme_manager.agent.config.destination_checks import describe_missing_variables, describe_unsupported_key_type
 from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     Destination,

@@ -16,7 +16,7 @@ import trio
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.device_types import describe_missing_variables, find_device_type
+from acme_manager.agent.config.destination_checks import describe_missing_variables, find_catalogue_entry
 from acme_manager.agent.config.model import (
     FILE_REFERENCE_PREFIX,
     AgentConfig,
@@ -99,11 +99,11 @@ class DestinationProgram:
 
     async def deliver_certificate(self, payload: Mapping[str, object]) -> None:
         """Run the program's `deploy` action. Raises DestinationProgramFailed."""
-        device = find_device_type(self.destination)
+        device = find_catalogue_entry(self.destination)
         try:
             await self.run_action("deploy", **payload)
         except DestinationProgramFailed as error:
-            if device is None or not (device.hook and device.limitations):
+            if device is None or not (device.acmesh_hook and device.limitations):
                 raise
             raise DestinationProgramFailed(
                 f"{error} (check that the certificate's settings respect this limitation of {device.name}: "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.config.device_types import describe_missing_variables
+from acme_manager.agent.config.destination_checks import describe_missing_variables
 from acme_manager.agent.config.model import Destination
 
 KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"

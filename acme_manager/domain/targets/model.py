@@ -1,0 +1,88 @@
+"""The description of a target, as the catalogue's TOML files spell it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Annotated
+
+import msgspec
+
+from acme_manager.domain.hosts.service_snippets import SetupStep
+from acme_manager.domain.targets.labels import Labelled
+
+ACMESH_PROGRAM = "acmesh"
+ACMESH_HOOK_VARIABLE = "ACMESH_HOOK"
+_PLACEHOLDER = re.compile(r"(?<!\$)\{([a-z][a-z0-9_-]*)\}")
+_Identifier = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9-]*\Z")]
+
+
+class TargetGroup(StrEnum):
+    """How a certificate reaches a target. Each group has the TOML file of the same name."""
+
+    LOCAL = "local"  # the agent runs on the target's host
+    REMOTE = "remote"  # an agent on a nearby host delivers with a destination program
+    ACME = "acme"  # the target's own ACME client orders from the server
+    DOWNLOAD = "download"  # a person or a script downloads the files
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A value that the agent's setup asks for, unless a flag gives it. Templates refer to the answer as `{name}`."""
+
+    name: _Identifier
+    prompt: str
+    default: str = ""
+    example: str = ""
+    optional: bool = False  # the answer may be empty
+    secret: bool = False
+
+    @property
+    def flag(self) -> str:
+        """The flag without its dash. A secret's flag names a file, which keeps the secret out of process arguments."""
+        return f"{self.name}-file" if self.secret else self.name
+
+
+class Target(Labelled, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Something that uses a certificate. `hook`, `check`, `steps` and the values of `env` are templates."""
+
+    id: _Identifier
+    group: TargetGroup
+    name: str
+    summary: str = ""
+    search_terms: tuple[str, ...] = ()  # in addition to the ID and the name
+    questions: tuple[Question, ...] = ()
+    formats: tuple[str, ...] = ()  # as in the agent's configuration
+    key_types: tuple[str, ...] = ()  # the supported types, the recommended type first; empty: all types
+    hook: str = ""  # the command that makes the service load a new certificate
+    check: str = ""  # host:port[/protocol] that serves the certificate afterwards
+    steps: tuple[SetupStep, ...] = ()  # the lines that the service needs
+    note: str = ""
+    limitations: str = ""
+
+    # For the group `remote`.
+    program: str = ""
+    acmesh_hook: str = ""
+    env: Mapping[str, str] = {}
+    required_variables: tuple[str, ...] = ()  # also in a destination that was written manually
+    # Each value of a slot variable identifies a place that holds one certificate. Two slots with the same value are
+    # distinct only if the scope variables differ.
+    slot_variables: tuple[str, ...] = ()
+    scope_variables: tuple[str, ...] = ()
+
+    # For the group `acme`: the name of the guide in client_guides.toml.
+    acme_client: str = ""
+
+    def accepts_key_type(self, key_type: str) -> bool:
+        """Return True if the target can use a key of a type such as `ec256`."""
+        return not self.key_types or key_type.lower() in self.key_types
+
+
+def list_placeholders(template: str) -> list[str]:
+    """Return the names that a template has in braces. A shell's `${name}` is not a placeholder."""
+    return _PLACEHOLDER.findall(template)
+
+
+def fill_template(template: str, values: Mapping[str, str]) -> str:
+    """Replace each `{name}` with its value, which the caller has quoted as needed. Raises KeyError."""
+    return _PLACEHOLDER.sub(lambda match: values[match[1]], template)
