@@ -6,7 +6,6 @@ with its code, so only the holder of the code can read it (domain/access/invitat
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -17,11 +16,10 @@ import msgspec
 
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
-from acme_manager.common.config.secret_references import list_secret_references
-from acme_manager.common.config.warnings import walk_strings
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
 from acme_manager.common.installation.files import ServerInstallationPaths, select_cluster_wide_flags
+from acme_manager.common.installation.referenced_files import list_referenced_files
 from acme_manager.common.util.files import read_text_file
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 
@@ -143,14 +141,7 @@ class NodeConfigBundle(msgspec.Struct, frozen=True, kw_only=True):
         config = read_yaml_document(places.config, "config-path")
         env = read_text_file(places.env) if places.env.exists() else ""
         flags = select_cluster_wide_flags(places.read_service_flags())
-        texts = [text for _, text in walk_strings(config.content)]
-        references = list_secret_references(config.content, places.config_dir)
-        texts += [os.path.normpath(reference.file) for reference in references if reference.file]
-        texts += [*dotenv.parse_dotenv(env).values(), *(word.rpartition("=")[2] for word in flags)]
-        referenced_paths = sorted(
-            {Path(text.removeprefix("file:")) for text in texts if text.removeprefix("file:")[:1] == "/"}
-        )
-        files = [path for path in referenced_paths if _is_existing_file(path)]
+        files = list_referenced_files(config.content, places.config_dir, dotenv.parse_dotenv(env), flags)
         bundled_files = [
             path
             for path in files
@@ -201,10 +192,3 @@ class NodeConfigBundle(msgspec.Struct, frozen=True, kw_only=True):
         for path, content in files:
             write_config_file_atomically(path, content)
         return [path for path, _ in files]
-
-
-def _is_existing_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:  # a string that is not a path may be too long to be one
-        return False

@@ -9,10 +9,15 @@
 
 Keys are relative, so a backup can be restored below other prefixes. Versions are oldest first, and the newest is null
 if the secret was deleted.
+
+A backup of a whole server also has `configuration` in the first line (configuration.py), and `mac` in the last line
+(secret_keys.py). Earlier releases ignore both fields, and restore the data.
 """
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import json
 import secrets
 import zlib
@@ -29,6 +34,7 @@ import structlog
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
+from acme_manager.common.config.embedded import StorageSecret
 from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.errors import BackupInvalid, Conflict, Unavailable
 from acme_manager.common.observability.metrics import METRIC_PREFIX
@@ -42,6 +48,7 @@ from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_from_json
+from acme_manager.server.services.backup.configuration import BackupConfiguration
 from acme_manager.server.services.backup.facts import StoredFacts
 from acme_manager.server.services.backup.restore_record import (
     OverwrittenState,
@@ -49,6 +56,7 @@ from acme_manager.server.services.backup.restore_record import (
     read_overwritten_state,
     record_restore,
 )
+from acme_manager.server.services.backup.secret_keys import compute_backup_mac
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.collections.offline import OfflineCollection
@@ -72,6 +80,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     made: str
     cluster: str = ""
+    configuration: BackupConfiguration | None = None
 
 
 class BackupSecretRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,10 +92,11 @@ class BackupSecretRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupFooter(msgspec.Struct, frozen=True, kw_only=True):
-    """The last line of a backup: the number of secrets, and the storage format version."""
+    """The last line of a backup: the number of secrets, the storage format version, and an optional MAC."""
 
     secrets: int
     format: int
+    mac: str | None = None
 
 
 class BackupTotals(msgspec.Struct):
@@ -138,11 +148,15 @@ class BackupWriter:
     def __init__(self, send: Callable[[bytes], Awaitable[None]]) -> None:
         self._send = send
         self._compressor = zlib.compressobj(wbits=_GZIP_WBITS)
+        self.content_hash = hashlib.sha256()  # of the lines so far
 
     async def write_line(self, line: msgspec.Struct) -> None:
-        """Append a record as one JSON line."""
+        """Append a record as one JSON line, without the fields that are None."""
+        fields = {name: value for name, value in msgspec.structs.asdict(line).items() if value is not None}
         # Not msgspec's encoder: it refuses numbers beyond 64 bits, which other programs may have stored.
-        chunk = self._compressor.compress(json.dumps(msgspec.structs.asdict(line)).encode() + b"\n")
+        encoded_line = json.dumps(fields, default=msgspec.to_builtins).encode() + b"\n"
+        self.content_hash.update(encoded_line)
+        chunk = self._compressor.compress(encoded_line)
         if chunk:
             await self._send(chunk)
 
@@ -160,6 +174,7 @@ class BackupReader:
         self._partial_line = b""
         self._start: BackupHeader | None = None
         self._end: BackupFooter | None = None
+        self.content_hash = hashlib.sha256()  # of the lines before the footer
         self.totals = BackupTotals()
         self.empty = True  # no certificate has been read so far
 
@@ -167,7 +182,7 @@ class BackupReader:
         """Decompress and parse the next chunk of the backup."""
         try:
             *lines, self._partial_line = (self._partial_line + self._decompressor.decompress(chunk)).split(b"\n")
-            parsed = (self._parse_line(json.loads(line)) for line in lines)
+            parsed = map(self._parse_line, lines)
             secrets = [secret for secret in parsed if secret is not None]
         except (zlib.error, ValueError) as error:  # includes msgspec's errors
             raise BackupInvalid(
@@ -186,7 +201,19 @@ class BackupReader:
         check_data_format_supported(self._end.format, "the backup")
         return self._start, self._end
 
-    def _parse_line(self, line: dict[str, Any]) -> BackupSecretRecord | None:
+    def is_authenticated_by(self, storage_secret: StorageSecret) -> bool:
+        """Return True if the whole backup was written by a holder of the storage secret."""
+        if self._end is None or self._end.mac is None:
+            return False
+        expected_mac = compute_backup_mac(storage_secret, self.content_hash.digest(), self._end.format)
+        return self._end.mac.isascii() and hmac.compare_digest(self._end.mac, expected_mac)
+
+    def _parse_line(self, encoded_line: bytes) -> BackupSecretRecord | None:
+        if self._end is not None:
+            raise ValueError("there is data after the last line")
+        line = msgspec.convert(json.loads(encoded_line), dict[str, Any])
+        if self._start is None or "versions" in line:
+            self.content_hash.update(encoded_line + b"\n")
         if self._start is None:
             self._start = msgspec.convert(line, BackupHeader)
             if self._start.acme_manager_backup > _BACKUP_FILE_VERSION:
@@ -230,11 +257,18 @@ class BackupCreator:
                 "section 'storage' of this configuration is the same as on the servers, including certificate_prefix"
             )
 
-    async def stream_backup(self, header: BackupHeader, send: Callable[[bytes], Awaitable[None]]) -> None:
+    async def stream_backup(
+        self,
+        header: BackupHeader,
+        send: Callable[[bytes], Awaitable[None]],
+        storage_secret: StorageSecret | None = None,
+    ) -> None:
         """Read all secrets, and send the backup in chunks. Raises StorageUnavailable, StorageDenied, BackupInvalid.
 
         No secret is older than the start of the backup, but some may be newer. So the server's own records come first:
         operations, orders and change logs list pending work on certificates, and repeating that work is harmless.
+
+        With `storage_secret`, the backup gets a MAC.
         """
         await self.read_storage_identity()
         writer = BackupWriter(send)
@@ -249,7 +283,10 @@ class BackupCreator:
             await self._back_up_folder(certificate_prefix, writer, skip=internal_prefix)
             await self._back_up_folder(token_prefix, writer)
         identity = await self.read_storage_identity()
-        await writer.write_line(BackupFooter(secrets=self.totals.secrets, format=identity.format))
+        mac = None
+        if storage_secret is not None:
+            mac = compute_backup_mac(storage_secret, writer.content_hash.digest(), identity.format)
+        await writer.write_line(BackupFooter(secrets=self.totals.secrets, format=identity.format, mac=mac))
         await writer.close()
 
     async def _back_up_folder(self, folder: str, writer: BackupWriter, skip: str = "") -> None:
