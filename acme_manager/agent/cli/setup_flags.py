@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import attrs
 
 from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
+from acme_manager.agent.setup.targets.dialogue import declare_question_flags, list_setup_targets
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
-from acme_manager.common.config.flag_types import flag
+from acme_manager.common.config.flag_types import flag, flag_group
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -24,6 +28,13 @@ class SetupFlags:
         "mutual TLS. The agent also uses this certificate for all later connections.",
     )
     client_key_file: str = flag(KEY_FLAG, "", "PEM file with the private key of the TLS client certificate.")
+    target: str = flag(
+        TARGET_FLAG,
+        "",
+        f"What will use the certificate: {', '.join(target.id for target in list_setup_targets())}. "
+        f"Empty: {DEFAULT_TARGET_ID}. Each question of a target has a flag, which -help-all lists.",
+    )
+    answers: Mapping[str, str] = flag_group("", declare_question_flags())
     web_server: str = flag(
         "web-server",
         "",
@@ -32,7 +43,7 @@ class SetupFlags:
     replace: bool = flag(
         "replace", False, "Give a wildcard certificate also to the sites that have a certificate for their exact name."
     )
-    yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
+    yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")
     retry: bool = flag(
         "retry", False, "Repeat the most recent setup if it failed or left out a name. Needs no enrollment token."
     )

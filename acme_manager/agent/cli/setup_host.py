@@ -10,13 +10,19 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.cli.setup_install import install_certificate
+from acme_manager.agent.cli.setup_install import set_up_web_server
+from acme_manager.agent.cli.setup_session import contact_server
+from acme_manager.agent.cli.setup_target import set_up_target
 from acme_manager.agent.cli.setup_undo import undo_setups
 from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.enroller import UnfinishedSetup
+from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
+from acme_manager.domain.targets.model import Target
 
 
 def main(words: Sequence[str]) -> int:
@@ -48,6 +54,11 @@ def main(words: Sequence[str]) -> int:
             f"acme-manager-client setup: -replace has no effect with -undo or -web-server={NO_WEB_SERVER}: remove "
             "-replace"
         )
+    if flags.undo and (flags.target or any(flags.answers.values())):
+        exit_with_usage_error(
+            "acme-manager-client setup: -undo reverts the most recent setup, whichever target it had: remove -target "
+            "and the target's flags, and add -dry-run to see the changes"
+        )
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
@@ -63,7 +74,44 @@ def _set_up_host(flags: SetupFlags) -> int:
     places.require_writable()
     if flags.undo:
         return undo_setups(places, dialogue, flags)
-    return install_certificate(places, dialogue, flags)
+    target = _select_target(flags, places)
+    _reject_flags_of_other_targets(flags, target)
+    session = contact_server(places, dialogue, flags)
+    if target.id == DEFAULT_TARGET_ID:
+        return set_up_web_server(session, dialogue)
+    return set_up_target(session, target, dialogue)
+
+
+def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:
+    """Return the target of `-target`, or of the setup that is retried. Raises Conflict."""
+    target_id = flags.target or DEFAULT_TARGET_ID
+    if flags.retry:
+        target_id = UnfinishedSetup.load(places).target
+        if flags.target not in {"", target_id}:
+            exit_with_usage_error(
+                f"acme-manager-client setup: -retry repeats the setup for -target={target_id}: for another target, run "
+                "a new install command"
+            )
+    targets = {target.id: target for target in list_setup_targets()}
+    if target_id not in targets:
+        exit_with_usage_error(
+            f"acme-manager-client setup: this agent has no target '{target_id}': upgrade the agent, or choose one of "
+            f"{', '.join(targets)}"
+        )
+    return targets[target_id]
+
+
+def _reject_flags_of_other_targets(flags: SetupFlags, target: Target) -> None:
+    web_server_values = {"web-server": flags.web_server, "replace": flags.replace}
+    own_flags = [question.flag for question in target.questions]
+    if target.id == DEFAULT_TARGET_ID:
+        own_flags += web_server_values
+    for name, value in {**flags.answers, **web_server_values}.items():
+        if value and name not in own_flags:
+            exit_with_usage_error(
+                f"acme-manager-client setup: -{name} does not apply to -target={target.id}, whose flags are "
+                f"{', '.join(f'-{flag}' for flag in own_flags)}: remove -{name}, or choose another -target"
+            )
 
 
 def _attach_stdin_to_terminal() -> bool:

@@ -5,29 +5,32 @@ All checks run before the enrollment token is consumed, and nothing changes unti
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from textwrap import indent
 
-import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.setup_dialogue import confirm, print_comparison, print_edit_diffs
-from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.cli.setup_session import (
+    EXIT_NOT_SERVED,
+    NO_SERVICE_NOTICE,
+    RETRY_COMMAND,
+    SetupSession,
+    describe_renewal,
+    install_certificate_files,
+)
 from acme_manager.agent.new_host import record_left_out_names
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.setup import certbot
 from acme_manager.agent.setup.agent_files import (
-    AGENT_SERVICE,
     AgentInstallation,
     HostSetupMetadata,
     record_changes_for_undo,
 )
-from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
@@ -44,24 +47,16 @@ from acme_manager.agent.trust_store import read_trusted_roots
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
-from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.client_validation import TrustStore
-from acme_manager.domain.times import parse_go_time
-
-_ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
-_NO_SERVICE_NOTICE = (
-    "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
-)
-_RETRY_COMMAND = "sudo acme-manager-client setup -retry"
-_EXIT_NOT_SERVED = 3
 
 
-def install_certificate(places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags) -> int:
+def set_up_web_server(session: SetupSession, dialogue: SettingPrompter) -> int:
     """Run or retry the install command, and return the exit code. Raises AcmeManagerError."""
-    host, setup, enrollment_token = _contact_server(places, dialogue, flags)
-    try:
+    host = session.host
+    places = host.places
+    setup = session.setup
+    flags = session.flags
+    with session.reporting_errors():
         server = _choose_web_server(setup.web_server, dialogue)
         plan = plan_host_setup(server, setup.enrollment, host, replaces_exact=setup.replace)
         _print_plan(plan)
@@ -71,74 +66,25 @@ def install_certificate(places: AgentInstallation, dialogue: SettingPrompter, fl
         if server and not confirm(dialogue, _format_question(plan, server), assume_yes=flags.yes):
             print("Nothing was changed. You can run the same command again.")
             return 1
-    except AcmeManagerError as error:
-        if enrollment_token and not flags.dry_run:
-            with suppress(AcmeManagerError):  # report the error for the web UI; the token stays valid
-                host.submit_enrollment_token(enrollment_token, True, str(error))
-        raise
     with (
         defer_interruption() as interruption,
         record_changes_for_undo(places.undo_records, _build_setup_record(plan, places)),
     ):
-        token = host.submit_enrollment_token(enrollment_token, True).token if enrollment_token else ""
-        if token:
-            places.write_server_connection_settings(setup.url, setup.pinned_key, token, os.environ)
-        if flags.client_cert_file:
-            places.write_client_certificate_flags(host.tls.client_cert_file, host.tls.client_key_file)
+        session.enroll()
         replace(setup, web_server=get_web_server_name(server) or NO_WEB_SERVER).save(places)
         try:
-            _install_files(plan, host)
+            install_certificate_files(host, plan.entry, plan.initial_config, plan.certificate.paths)
             with _change_web_server(plan, host, interruption) as comparison:
                 results = list_name_results(plan, comparison.confirmed)
                 outcome = _start_agent(plan, host, plan.final_config, _list_unserved_names(results))
         except (AcmeManagerError, OSError) as error:
-            raise Conflict(f"{error}\nTo try again, run `{_RETRY_COMMAND}`.") from None
+            raise Conflict(f"{error}\nTo try again, run `{RETRY_COMMAND}`.") from None
     print_comparison(comparison)
     _print_summary(plan, results, outcome, places)
     if not all(result.is_complete for result in results):
-        return _EXIT_NOT_SERVED
+        return EXIT_NOT_SERVED
     places.unfinished_setup.unlink()
     return 0
-
-
-def _contact_server(
-    places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags
-) -> tuple[HostEnroller, UnfinishedSetup, str]:
-    """Return the connection, what to set up, and the unused enrollment token, which is empty for a retry."""
-    if flags.retry:
-        setup = UnfinishedSetup.load(places)
-        tls = _build_agent_tls_flags(attrs.evolve(flags, pinned_key=setup.pinned_key), places)
-        host = HostEnroller(places=places, url=setup.url, tls=tls)
-        setup = replace(
-            setup,
-            web_server=flags.web_server or setup.web_server,
-            replace=flags.replace or setup.replace,
-            enrollment=host.refresh_enrollment(setup.enrollment),
-        )
-        return host, setup, ""
-    url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
-    enrollment_token = dialogue.ask_setting(
-        _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
-    ).text
-    host = HostEnroller(places=places, url=url, tls=_build_agent_tls_flags(flags, places))
-    enrollment = host.submit_enrollment_token(enrollment_token)
-    setup = UnfinishedSetup(
-        url=url, pinned_key=flags.pinned_key, web_server=flags.web_server, replace=flags.replace, enrollment=enrollment
-    )
-    return host, setup, enrollment_token
-
-
-def _build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> AgentFlags:
-    """Return the agent's TLS flags. Without a client certificate in `flags`, use the service's client certificate."""
-    certificate = flags.client_cert_file
-    key = flags.client_key_file
-    if not (certificate or key):
-        certificate, key = places.read_client_certificate_paths()
-    if certificate:
-        certificate = str(Path(certificate).absolute())
-    if key:
-        key = str(Path(key).absolute())
-    return AgentFlags(tls_pinned_key=flags.pinned_key, client_cert_file=certificate, client_key_file=key)
 
 
 def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebServerDriver | None:
@@ -177,32 +123,8 @@ def _build_setup_record(plan: HostSetupPlan, places: AgentInstallation) -> HostS
         own=[str(path.absolute()) for path in (places.config, places.token, places.defaults)],
         edited=[str(edit.path) for edit in plan.change.edits],
         uses=plan.certificate.paths,
-        was_enabled=places.has_systemd_service and _is_agent_service_enabled(),
+        was_enabled=is_agent_service_enabled(places),
     )
-
-
-def _is_agent_service_enabled() -> bool:
-    """Return True if the agent's service starts at boot."""
-    with suppress(HostCommandFailed):
-        run_host_command(["systemctl", "is-enabled", "--quiet", AGENT_SERVICE])
-        return True
-    return False
-
-
-def _install_files(plan: HostSetupPlan, host: HostEnroller) -> None:
-    """Have the agent install the certificate's files. Raises Conflict."""
-    write_config_file_atomically(host.places.config, plan.initial_config.encode())
-    is_new = not any(file.exists() for file in plan.entry.files)  # so no site can serve the certificate yet
-    outcome = host.run_agent_once(plan.entry.identity if is_new else "")
-    installed = _find_server_certificate(outcome, plan.entry.identity)
-    if installed and installed.key != plan.entry.certificate_key:
-        raise Conflict(
-            f"the entry '{plan.entry.identity}' installs {installed.key} instead of {plan.entry.certificate_key}, so "
-            "the web server was not changed: run a new install command"
-        )
-    if not all(Path(path).exists() for path in plan.certificate.paths):
-        message = "the certificate could not be installed, so nothing else was changed:"
-        raise Conflict("\n".join((message, *outcome.problems)))
 
 
 @contextmanager
@@ -235,9 +157,7 @@ def _start_agent(plan: HostSetupPlan, host: HostEnroller, config: str, left_out:
     misrouted = receiving.intersection(plan.change.left_out, left_out)
     record_left_out_names(places.load_config(pull_only=True).common, plan.entry.identity, left_out, misrouted)
     outcome = host.run_agent_once()
-    if places.has_systemd_service:
-        run_host_command(["systemctl", "enable", AGENT_SERVICE])
-        run_host_command(["systemctl", "restart", AGENT_SERVICE])
+    start_agent_service(places)
     return outcome
 
 
@@ -277,8 +197,8 @@ def _print_manual_steps(plan: HostSetupPlan) -> None:
     print(f"\nTo configure {kind.name} yourself, use these lines in the name's TLS site, or in its template:")
     print(indent(plan.server.certificate_lines.format(*plan.certificate.paths), "    "))
     print(f"Then reload {kind.name}, and verify the result with `sudo acme-manager-client status`.")
-    print(f"If you remove the cause instead, run `{_RETRY_COMMAND}`.")
-    print(f"If this host needs no site for these names, run `{_RETRY_COMMAND} -web-server={NO_WEB_SERVER}`.")
+    print(f"If you remove the cause instead, run `{RETRY_COMMAND}`.")
+    print(f"If this host needs no site for these names, run `{RETRY_COMMAND} -web-server={NO_WEB_SERVER}`.")
 
 
 def _print_summary(
@@ -286,7 +206,7 @@ def _print_summary(
 ) -> None:
     new = plan.certificate
     if not places.has_systemd_service:
-        print(f"\n{_NO_SERVICE_NOTICE}")
+        print(f"\n{NO_SERVICE_NOTICE}")
     if outcome.problems:
         print("\nThe agent also reported these problems on this host:", *outcome.problems, sep="\n")
     if plan.reloads_web_server or not plan.server:  # otherwise, the sites may still need certbot's files
@@ -298,20 +218,5 @@ def _print_summary(
     if _list_unserved_names(results):
         _print_manual_steps(plan)
     files = "" if plan.server else f"; these are its files: {' '.join(new.paths)}"
-    renewal = _describe_renewal(outcome, plan.entry.identity, places)
+    renewal = describe_renewal(outcome, plan.entry.identity, places)
     print(f"\nThe certificate for {new.names[0]} is installed{renewal}{files}.", *results, sep="\n")
-
-
-def _find_server_certificate(outcome: AgentRunResult, identity: str) -> Certificate | None:
-    steps = (result.step for result in outcome.step_results)
-    return next((step.server_certificate for step in steps if step.identity == identity), None)
-
-
-def _describe_renewal(outcome: AgentRunResult, identity: str, places: AgentInstallation) -> str:
-    """Return the part of the summary that says who renews the certificate; empty if nothing can be promised."""
-    certificate = _find_server_certificate(outcome, identity)
-    if certificate is None:
-        return ""
-    if certificate.imported:
-        return f" and must be renewed manually before {parse_go_time(certificate.expires):%Y-%m-%d}"
-    return " and renews automatically" if places.has_systemd_service else ""

@@ -25,6 +25,7 @@ from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.observability.metrics import create_metrics_registry
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 
 
 class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +36,8 @@ class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
     web_server: str
     replace: bool
     enrollment: HostEnrollment
+    target: str = DEFAULT_TARGET_ID
+    answers: dict[str, str] = {}  # to the target's questions, by flag
 
     @classmethod
     def load(cls, places: AgentInstallation) -> UnfinishedSetup:

@@ -63,15 +63,18 @@ class SettingPrompter:
         return parse_flag_value(name, parse, default)
 
 
-def prompt_until_valid(name: str, question: str, parse: Callable[[str], T], default: str | None = None) -> T:
-    """Prompt on the terminal until `parse` accepts the answer. Secrets are not echoed."""
-    if is_secret_variable(name):
+def prompt_until_valid(
+    name: str, question: str, parse: Callable[[str], T], default: str | None = None, *, hidden: bool = False
+) -> T:
+    """Prompt on the terminal until `parse` accepts the answer. Secret variables are always `hidden`."""
+    hidden = hidden or is_secret_variable(name)
+    if hidden:
         hint = "(not shown) "
     elif default:
         hint = f"[{default}] "
     else:
         hint = ""
-    read_line = getpass if is_secret_variable(name) else input
+    read_line = getpass if hidden else input
     print(f"\n{question}")
     while True:
         text = read_line(f"{hint}> ").strip()

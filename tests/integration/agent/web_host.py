@@ -73,9 +73,10 @@ class WebHost:
 
     async def enter(self, line: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Run an install command with flags for `setup`, without a terminal."""
-        line = line.replace(
-            "| sudo sh", f"| sh -s -- -root={shlex.quote(str(self.folder))} -web-server=nginx {shlex.join(flags)}"
-        )
+        if "-target=" not in shlex.join([line, *flags]):
+            flags = ("-web-server=nginx", *flags)
+        setup_flags = shlex.join([f"-root={self.folder}", *flags])
+        line = re.sub(r"\| sudo sh( -s --)?", lambda _: f"| sh -s -- {setup_flags}", line)
         path = f"{self.folder}/bin:{os.environ['PATH']}"
         environ = {"PATH": path, "PYTHONPATH": str(ROOT), "no_proxy": "*", "SUDO_USER": "admin"}
         run = subprocess.run

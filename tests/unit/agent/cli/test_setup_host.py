@@ -21,7 +21,7 @@ from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup import plan
+from acme_manager.agent.setup import agent_service, plan
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.transaction import addresses, apply
@@ -128,7 +128,7 @@ def test_summary_says_who_renews_the_certificate(
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=step)])
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
-    monkeypatch.setattr(setup_install, "run_host_command", lambda _: "")
+    monkeypatch.setattr(agent_service, "run_host_command", lambda _: "")
     assert f"is installed and {promise};" in setup("-web-server=none")[1]
 
 
@@ -624,7 +624,7 @@ def test_web_server_is_restored_if_the_agent_cannot_start(
     nginx_site.write_text(before)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
-    monkeypatch.setattr(setup_install, "run_host_command", Mock(side_effect=HostCommandFailed("the unit is masked")))
+    monkeypatch.setattr(agent_service, "run_host_command", Mock(side_effect=HostCommandFailed("the unit is masked")))
     code, output = setup("-yes")
     assert (code, nginx_site.read_text()) == (1, before)
     assert "the unit is masked\nThe previous configuration of nginx is restored" in output

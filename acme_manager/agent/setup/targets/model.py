@@ -1,0 +1,49 @@
+"""The interface between the install command and the setup of one group of targets."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Protocol
+
+import attrs
+
+from acme_manager.agent.new_host import EnrolledEntry, HostEnrollment
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.domain.targets.model import Target
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class TargetRequest:
+    """The input for planning a target's setup. Planning precedes the enrollment, and changes nothing."""
+
+    target: Target
+    dialogue: TargetDialogue
+    host: HostEnroller
+    enrollment: HostEnrollment
+    entry: EnrolledEntry
+
+
+@attrs.frozen(kw_only=True)
+class TargetResult:
+    """The lines that end the command's output. Unless the setup `is_complete`, the user has to act and retry."""
+
+    lines: Sequence[str]
+    is_complete: bool
+
+
+class TargetPlan(Protocol):
+    """The changes that connect an installed certificate to a target."""
+
+    @property
+    def summary(self) -> Sequence[str]:
+        """The lines that describe the changes, before the user confirms them."""
+
+    @property
+    def own_files(self) -> Sequence[Path]:
+        """The text files that `apply` may write besides the agent's configuration. Errors and undo revert them."""
+
+    def apply(self, interruption: Interruption) -> TargetResult:
+        """Make and verify the changes. The certificate's entry and files exist. Raises AcmeManagerError and OSError."""
