@@ -254,7 +254,9 @@ ENDPOINT = Kind(
         Field("address", ValueType.TEXT, "HOST:PORT, or a host for port 443.", required=True),
         Field("server_name", ValueType.TEXT, "The name to request (SNI) and to validate. Empty: the host."),
         Field("agent", ValueType.TEXT, "The owner's host whose agent checks the endpoint. Empty: the server checks."),
-        Field("starttls", ValueType.TEXT, "smtp, imap, pop3, ldap, postgres, mysql, ftp or xmpp. Empty: direct TLS."),
+        Field(
+            "starttls", ValueType.TEXT, "smtp, imap, pop3, ldap, postgres, mysql, ftp, xmpp or rdp. Empty: direct TLS."
+        ),
         Field("certificate", ValueType.TEXT, "The ID of the owner's managed certificate that the endpoint must serve."),
         Field(
             "allow_untrusted",

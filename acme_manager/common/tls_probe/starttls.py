@@ -30,6 +30,14 @@ _MYSQL_REQUEST = _MYSQL_CLIENT.to_bytes(4, "little") + _MYSQL_SETTINGS  # SSLReq
 _MYSQL_WITHOUT_TLS = (_MYSQL_CLIENT & ~_MYSQL_TLS).to_bytes(4, "little") + _MYSQL_SETTINGS
 _MYSQL_USER = b"acme-manager-check\0\0caching_sha2_password\0"  # no password, and the kind of login
 _POSTGRES_REQUEST = bytes.fromhex("0000000804d2162f")  # SSLRequest: its length, and 80877103
+# A TPKT header, an X.224 Connection Request, and an RDP Negotiation Request for TLS and both kinds of CredSSP. A server
+# that requires Network Level Authentication refuses plain TLS, and CredSSP starts with a TLS handshake too.
+_RDP_REQUEST = bytes.fromhex("03000013 0ee00000000000 010008000b000000")
+_RDP_TPKT_VERSION = b"\x03\x00"
+_RDP_CONNECTION_CONFIRM = 0xD0
+_RDP_NEGOTIATION_RESPONSE = b"\x02"
+_RDP_NEGOTIATION_FAILURE = b"\x03"
+_RDP_TLS_NOT_ALLOWED = 2  # a failure code
 
 
 class TlsUnavailable(AcmeManagerError):
@@ -192,6 +200,22 @@ async def _negotiate_postgres_tls(connection: _BufferedProtocolStream) -> None:
         raise TlsUnavailable("the server does not support TLS")
 
 
+async def _negotiate_rdp_tls(connection: _BufferedProtocolStream) -> None:
+    """Request TLS as a Remote Desktop client (MS-RDPBCGR sections 2.2.1.1 and 2.2.1.2)."""
+    await connection.send_bytes(_RDP_REQUEST)
+    header = await connection.read_exactly(11)  # TPKT and X.224
+    size = int.from_bytes(header[2:4])
+    is_confirmation = header.startswith(_RDP_TPKT_VERSION) and header[5] == _RDP_CONNECTION_CONFIRM
+    if not (is_confirmation and len(header) <= size <= _MAX_MESSAGE_BYTES):
+        raise TlsUnavailable("the server's answer is not RDP")
+    negotiation = await connection.read_exactly(size - len(header))  # empty if the server predates TLS
+    code = int.from_bytes(negotiation[4:8], "little")  # of the selected protocol, or of the failure
+    if negotiation.startswith(_RDP_NEGOTIATION_FAILURE) and code != _RDP_TLS_NOT_ALLOWED:
+        raise TlsUnavailable(f"the server refused TLS with RDP failure code {code}: check that it has a certificate")
+    if not (negotiation.startswith(_RDP_NEGOTIATION_RESPONSE) and code):
+        raise TlsUnavailable("the server does not offer TLS: set its RDP security layer to TLS or Negotiate")
+
+
 async def _negotiate_mysql_tls(connection: _BufferedProtocolStream) -> None:
     """Request TLS as in MySQL's protocol documentation, "Connection Phase". MariaDB works the same way."""
     _, greeting = await _read_mysql_packet(connection)
@@ -242,10 +266,11 @@ _NEGOTIATORS: Mapping[str, _Negotiator] = {
     # RFC 4217 section 4.
     "ftp": _make_line_based_starttls_negotiator(b"220", (b"4", b"5"), (b"AUTH TLS", b"234", b"234-")),
     "xmpp": _negotiate_xmpp_starttls,
+    "rdp": _negotiate_rdp_tls,
 }
 
 STARTTLS_PROTOCOLS = tuple(_NEGOTIATORS)
-SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres"})  # their servers ignore the requested name
+SINGLE_CERTIFICATE_PROTOCOLS = frozenset({"ldap", "mysql", "postgres", "rdp"})  # servers ignore the requested name
 
 
 async def start_tls(stream: trio.SocketStream, protocol: str, name: str) -> None:

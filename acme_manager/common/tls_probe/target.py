@@ -20,6 +20,7 @@ STARTTLS_PROTOCOL_BY_PORT = {
     389: "ldap",
     587: "smtp",
     3306: "mysql",
+    3389: "rdp",
     5222: "xmpp",
     5432: "postgres",
 }

@@ -21,7 +21,7 @@ class EndpointParams:
 
     - `owner`: required with the admin API key.
     - `address`: `HOST:PORT`, or a host or an https URL for port 443.
-    - `starttls`: `smtp`, `imap`, `pop3`, `ldap`, `postgres`, `mysql`, `ftp` or `xmpp`; empty for direct TLS.
+    - `starttls`: `smtp`, `imap`, `pop3`, `ldap`, `postgres`, `mysql`, `ftp`, `xmpp` or `rdp`; empty for direct TLS.
     - `server_name`: the name to request (SNI) and to validate, if that name is not the host.
     - `agent`: the owner's host whose agent checks the endpoint; empty for checks by the server.
     - `certificate`: the ID of the owner's managed certificate that the endpoint must serve.

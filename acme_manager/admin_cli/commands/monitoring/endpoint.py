@@ -69,7 +69,9 @@ _endpoint_argument = combine_options(
 )
 _check_options = combine_options(
     click.option(
-        "--starttls", metavar="PROTOCOL", help="Use STARTTLS: smtp, imap, pop3, ldap, postgres, mysql, ftp or xmpp."
+        "--starttls",
+        metavar="PROTOCOL",
+        help="Use STARTTLS: smtp, imap, pop3, ldap, postgres, mysql, ftp, xmpp or rdp.",
     ),
     click.option("--agent", metavar="HOST", help="Let the agent on this host connect, not the server."),
     click.option(

@@ -45,6 +45,7 @@ SCRIPTS: dict[str, Script] = {
     "postgres": [(b"\x00\x00\x00\x08\x04\xd2\x16\x2f", b"S")],
     "mysql": [(b"", mysql(0, b"\n8.0.36\0" + b"1234" + b"8 octets\0" + b"\xff\xff")), (b"\x21" + bytes(23), b"")],
     "ftp": [(b"", b"220-files\r\n Authorized use only.\r\n220 ready\r\n"), (b"AUTH TLS\r\n", b"234 go on\r\n")],
+    "rdp": [(b"\x0b\0\0\0", bytes.fromhex("03000013 0ed00000123400 021f080008000000"))],  # selects CredSSP
     "xmpp": [
         (b"version='1.0'>", b"<stream:stream><stream:features><starttls/></stream:features>"),
         (b"<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>", b"<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
@@ -98,6 +99,9 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
         ("mysql", [(b"", mysql(0, b"\n5\0" + bytes(30)))], "does not support TLS"),
         ("mysql", [(b"", b"220 ready\r\n")], "not MySQL"),
         ("ftp", [(b"", b"220 x\r\n"), (b"AUTH TLS\r\n", b"500 no\r\n")], "500 no"),
+        ("rdp", [(b"\x0b\0\0\0", b"HTTP/1.1 400 Bad Request")], "not RDP"),
+        ("rdp", [(b"\x0b\0\0\0", bytes.fromhex("0300000b 06d00000123400"))], "security layer"),
+        ("rdp", [(b"\x0b\0\0\0", bytes.fromhex("03000013 0ed00000123400 0300080003000000"))], "failure code 3"),
         ("xmpp", [(b"'>", b"<stream:stream>" + b"x" * 9000)], "no '</stream:features>'"),
         ("", [(b"", b"220 this is no TLS\r\n")], "no TLS"),
     ],
