@@ -24,6 +24,7 @@ from acme_manager.agent.config.model import (
     Destination,
     get_certificate_names,
 )
+from acme_manager.agent.destinations.pkcs12 import build_pkcs12_field, generate_pkcs12_defaults, read_legacy_setting
 from acme_manager.agent.state.model import (
     DeliveryFailureCause,
     DeliveryTarget,
@@ -53,7 +54,8 @@ from acme_manager.domain.text.sanitize import normalize_pasted_csr
 
 _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4
-_PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "redfish")  # users install these libraries for a Python in PATH
+# Users install the libraries of these programs for a Python in PATH.
+_PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "azure-key-vault", "google-certificate-manager", "redfish")
 _KEY_USAGES = ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
 
 
@@ -91,9 +93,10 @@ class DestinationProgram:
     async def find_setup_error(self) -> str:
         """Start the program, and return the error that keeps it from working; empty if there is none."""
         try:
-            return await self.runner.check_requirements(
-                await self._load_plugin_settings(), self._interpreter
-            ) or describe_missing_variables(self.destination)
+            plugin = await self._load_plugin_settings()
+            read_legacy_setting(plugin.env)
+            unmet_requirements = await self.runner.check_requirements(plugin, self._interpreter)
+            return unmet_requirements or describe_missing_variables(self.destination)
         except (OSError, ValueError) as error:
             return _describe_start_error(error)
 
@@ -113,9 +116,11 @@ class DestinationProgram:
 
     async def run_action(self, action: str, **payload: object) -> Mapping[str, Any]:
         """Run one action of the program, and return its JSON output. Raises DestinationProgramFailed."""
-        document = json.dumps({"version": _PROTOCOL_VERSION, "action": action, **payload}).encode()
         with _translating_plugin_errors():
             plugin = await self._load_plugin_settings()
+            if action == "deploy":
+                payload |= await trio.to_thread.run_sync(build_pkcs12_field, payload, plugin.env)
+            document = json.dumps({"version": _PROTOCOL_VERSION, "action": action, **payload}).encode()
             result = await self.runner.run(plugin, action, [action], document, interpreter=self._interpreter)
         if result.returncode:
             message = result.output.get("error") or (
@@ -222,7 +227,7 @@ def _build_plugin_settings(destination: Destination) -> Plugin:
     if "/" not in destination.program:
         path = locate_shipped_plugin(f"destinations/{destination.program}")
         checksum = hashlib.sha256(path.read_bytes()).hexdigest()
-    env = dict[str, str]()
+    env = generate_pkcs12_defaults(destination.program)
     for name, value in destination.env.items():
         env[name] = value
         if value.startswith(FILE_REFERENCE_PREFIX):

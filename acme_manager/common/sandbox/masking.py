@@ -18,8 +18,13 @@ _MIN_SECRET_LENGTH = 4  # masking shorter values would blank out much of the out
 _SECRET_VARIABLE_NAME = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
 _FILE_SUFFIX = "_FILE"  # such a variable has the path of a file that contains the value
 _PATH_SUFFIX = "_PATH"  # such a variable has only a path: KEY_PATH is not a key
-# Settings of the `kubernetes` destination. They say where a Secret or a login is, and are not secret themselves.
-_KUBERNETES_VARIABLES = {
+# Settings of the included destinations. They say where an object or a login is, and are not secret themselves.
+_LOCATION_VARIABLES = {
+    "AZURE_CERTIFICATE_NAME",
+    "GOOGLE_CERTIFICATE_NAME",
+    "GOOGLE_CLOUD_PROJECT",
+    "GOOGLE_LOCATION",
+    "PFX_PATH",
     "SECRET_NAME",
     "SECRET_NAMESPACE",
     "KUBECONFIG",
@@ -72,7 +77,7 @@ class SecretMasker:
 
 def is_location_variable(name: str, value: str) -> bool:
     """Return True if an environment variable only locates a file or an object, and therefore can't be a secret."""
-    return name in _KUBERNETES_VARIABLES or (name.endswith((_PATH_SUFFIX, _FILE_SUFFIX)) and value.startswith("/"))
+    return name in _LOCATION_VARIABLES or (name.endswith((_PATH_SUFFIX, _FILE_SUFFIX)) and value.startswith("/"))
 
 
 def _list_possible_secrets(env: Mapping[str, str]) -> Iterator[str]:

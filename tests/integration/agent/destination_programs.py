@@ -8,9 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
+from acme_manager.agent.config.model import Destination
+from acme_manager.agent.destinations.program import DestinationProgram, DestinationProgramFailed
 from acme_manager.common.plugin_runner import locate_shipped_plugin
+from tests.integration.dns.shipped import runner
 from tests.support.program import PATH, new_folder
 from tests.support.tls import authority
 
@@ -42,3 +46,16 @@ async def run_destination_program(
     answer: Mapping[str, Any] = json.loads(done.stdout)
     assert bool(done.returncode) == ("error" in answer)
     return answer
+
+
+def make_program(name: str, env: Mapping[str, str]) -> DestinationProgram:
+    """Return a shipped program in the agent's sandbox. Its PATH selects the libraries of the tests."""
+    path = f"{Path(sys.executable).parent}:{PATH}"
+    return DestinationProgram(Destination(name="target", program=name, env={"PATH": path, **env}), runner())
+
+
+async def expect_failure(program: DestinationProgram, payload: Mapping[str, Any], pattern: str, cause: str) -> None:
+    """Assert that a delivery fails with this message and cause."""
+    with pytest.raises(DestinationProgramFailed, match=pattern) as failure:
+        await program.deliver_certificate(payload)
+    assert failure.value.cause == cause, failure.value

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
-import pwd
 import ssl
-from collections.abc import AsyncIterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from shutil import which
 
@@ -22,8 +19,9 @@ from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.dns.shipped import runner
 from tests.support.preloaded_script import preloaded
-from tests.support.program import LOOPBACK, PATH, Program, free_port, new_folder
+from tests.support.program import LOOPBACK, PATH
 from tests.support.servers.bmc import bmc
+from tests.support.servers.sshd import sshd
 
 PROGRAMS = sorted(path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir())
 SHARED = "# --- The same in every shipped program"
@@ -41,43 +39,7 @@ async def test_programs_start_without_a_suitable_system_python() -> None:
     for name in PROGRAMS:
         here = Destination(name="nas", program=name, env={"PATH": "/nonexistent"})
         started += [name] if await DestinationProgram(here, runner()).supports_action("deploy") else []
-    assert started == ["acmesh", "ansible", "kubernetes", "ssh"]
-
-
-@asynccontextmanager
-async def sshd(folder: Path) -> AsyncIterator[Mapping[str, str]]:
-    """Run an SSH server that accepts one key of this user, and yield the variables for connecting to it."""
-    home = new_folder(folder, "sshd")
-    for name in ("host", "client"):
-        await trio.run_process(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / name])
-    port, user = free_port(), pwd.getpwuid(os.geteuid()).pw_name
-    (home / "known").write_text(f"[{LOOPBACK}]:{port} {(home / 'host.pub').read_text()}")
-    settings = {"HostKey": home / "host", "AuthorizedKeysFile": home / "client.pub", "PidFile": "none"}
-    settings |= {"ListenAddress": f"{LOOPBACK}:{port}", "StrictModes": "no", "UsePAM": "no", "PermitRootLogin": "yes"}
-    settings["SetEnv"] = f"HOME={home}"  # or each login runs this user's .bashrc, which can take seconds
-    settings["KexAlgorithms"] = "curve25519-sha256"  # the default takes ten times the CPU time
-    (home / "config").write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
-    program = Program(
-        argv=(which("sshd", path=PATH) or "sshd", "-D", "-e", "-f", str(home / "config")),
-        folder=home,
-    )
-    Path("/run/sshd").mkdir(exist_ok=True)  # noqa: ASYNC240 as Debian's unit does
-    program.start()
-
-    async def answers() -> None:
-        async with await trio.open_tcp_stream(LOOPBACK, port) as stream:
-            assert await stream.receive_some(4) == b"SSH-"
-
-    try:
-        await program.ready(answers)
-        yield {
-            "SSH_HOST": f"{user}@{LOOPBACK}",
-            "SSH_PORT": str(port),
-            "SSH_IDENTITY": str(home / "client"),
-            "SSH_KNOWN_HOSTS": str(home / "known"),
-        }
-    finally:
-        program.kill()
+    assert started == ["acmesh", "ansible", "kubernetes", "ssh", "windows"]
 
 
 async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path: Path) -> None:
