@@ -31,6 +31,7 @@ COMMANDS_BY_PAGE = {
             "steps": "certificate replace-key",
         },
     ),
+    "Backups": PageCommands("backup show", {"confirm": "get-started --dismiss backup"}),
     "Cluster": PageCommands("cluster show", {"remove": "cluster remove-node"}),
     "DNS providers": PageCommands("dns show", {"add": "dns create", "correct|edit": "dns update"}),
     "Hosts": PageCommands("host list", {"remove": "host remove", "lock": "host lock-out", "reason|error": "host show"}),

@@ -40,6 +40,7 @@ _COMMAND_LOCATIONS = {
     "approval": "commands.access.approval:group",
     "acme-client": "commands.access.acme_client:group",
     "receiver": "commands.monitoring.receiver:group",
+    "backup": "commands.backup:group",
     "audit": "commands.audit:group",
     "report": "commands.report:group",
     "cluster": "commands.cluster:group",

@@ -66,6 +66,7 @@ from acme_manager.server.ring.settings import build_gossip_keyring, list_local_a
 from acme_manager.server.ring.transport import UdpTcpTransport
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.backup.status import has_daily_backups
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.issuers.issuers import IssuerPool, IssuerRegistry
 from acme_manager.server.services.issuers.solvers import (
@@ -99,7 +100,11 @@ async def open_cluster_membership(
     """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails."""
     config = context.settings.config
     markers = (embedded.markers if embedded else None) or StorageMarkers.from_config(config, context.flags)
-    settings = build_ring_settings(config, context.flags)
+
+    def awaits_upgrade_backup() -> bool:
+        return has_daily_backups(context.settings.config) and not context.upgrade_backup_made.is_set()
+
+    settings = attrs.evolve(build_ring_settings(config, context.flags), is_format_switch_delayed=awaits_upgrade_backup)
     if embedded and embedded.address:
         settings = attrs.evolve(
             settings, storage_host=embedded.address.host, get_storage_hosts=embedded.get_member_hosts

@@ -323,3 +323,10 @@ storage:
   #   snapshot_path: /backup/storage                  # directory for scheduled snapshots. Default: no snapshots
   #   snapshot_interval: 24h
   #   snapshot_keep: 7
+
+# The server's own backups, only with embedded storage: docs/operations/backup.md
+# backup:
+#   daily: true                                 # Default: false; init writes true
+#   folders: [/mnt/nas/acme-manager-backups]    # add with: acme-manager-server backup-schedule -folder=/mnt/nas
+#   recipients: []                              # age or SSH public keys. Default: the storage secret decrypts
+#   admin_downloads: true                       # Default: false; init writes true

@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
 from acme_manager.common.cli.goflags import format_flag_value
+from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import KubernetesConfig
 from acme_manager.common.config.flag_types import FlagType
 from acme_manager.common.config.http_stores import S3Config
@@ -247,6 +248,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`ui.oidc.owners[]`": OidcOwner,
         "`acme_server`": AcmeServerConfig,
         "`tls`": TlsConfig,
+        "`backup`": BackupConfig,
         "`storage.vault`": VaultConfig,
         "`storage.embedded`": EmbeddedConfig,
         "`storage.embedded.kubernetes`": KubernetesConfig,

@@ -194,7 +194,7 @@ def create_cluster(host: Host) -> tuple[str, str]:
 def back_up(system: DebianContainer, backup_dir: Path) -> None:
     """Run the manual's commands for scheduled backups, and copy the files that it lists to `backup_dir`."""
     key = system.run("age-keygen -o /srv/backup-key.txt 2>&1").split()[-1]
-    system.run(_read_documented_commands(_BACKUP_PAGE, "Schedule daily backups", {"age1…": key}))
+    system.run(_read_documented_commands(_BACKUP_PAGE, "Back up with the systemd timer", {"age1…": key}))
     backup_dir.mkdir()
     for name in ("etc/acme-manager", "var/lib/acme-manager-backup", "srv/backup-key.txt"):
         subprocess.run(["cp", "--recursive", system.root / name, backup_dir], check=True)

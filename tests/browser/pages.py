@@ -157,6 +157,7 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
         "operation-new": "operation-new?owners=alice",
         "cluster": "cluster",
         "notifications": "notifications",
+        "backups": "backups",
         "new receiver": "receiver-edit?type=email",
         "new chat receiver": "receiver-edit?type=slack",
         "receiver-edit": "receiver-edit?edited=stored-hook",

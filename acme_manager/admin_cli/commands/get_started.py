@@ -16,6 +16,7 @@ _COMMANDS_BY_STEP = {
     "certificate": "acme-manager certificate request DOMAIN",
     "host": "acme-manager host add DOMAIN",
     "notifications": "acme-manager receiver create NAME --type slack",
+    "backup": "acme-manager-server backup-schedule -folder=/mnt/NAME",
 }
 _STEP = click.Choice([*_COMMANDS_BY_STEP])
 
@@ -40,7 +41,12 @@ _COLUMNS: Columns = {
     acme-manager get-started --dismiss dns
     """,
 )
-@click.option("--dismiss", multiple=True, type=_STEP, help="Dismiss this step, also in the web UI.")
+@click.option(
+    "--dismiss",
+    multiple=True,
+    type=_STEP,
+    help="Dismiss this step, also in the web UI. Dismiss 'backup' if you back up another way.",
+)
 @click.option("--restore", multiple=True, type=_STEP, help="Show this dismissed step again.")
 @click.pass_obj
 def get_started(session: Session, dismiss: tuple[str, ...], restore: tuple[str, ...]) -> None:

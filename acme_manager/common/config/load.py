@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.common.config import dotenv, plugins, readers
+from acme_manager.common.config.backup import NEEDS_EMBEDDED_STORAGE, BackupConfig
 from acme_manager.common.config.dns_environment import read_dns_config
 from acme_manager.common.config.document import KeyPath, ParseContext, read_yaml_document
 from acme_manager.common.config.embedded import SECRET_VARIABLE as STORAGE_SECRET
@@ -62,7 +63,7 @@ from acme_manager.domain.text.encoding import decode_base64_or_empty
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
-_SECTIONS = ("common", "issuer", "storage", "dns_credentials", "dns_zones", "ui", "acme_server", "tls")
+_SECTIONS = ("common", "issuer", "storage", "dns_credentials", "dns_zones", "ui", "acme_server", "tls", "backup")
 
 
 def load_config(
@@ -112,6 +113,12 @@ def load_config(
         lambda raw: _check_acme_server(raw, issuers_by_name),
     )
     tls = context.read_section(("tls",), sections.get("tls"), TlsConfig, lambda raw: _check_tls(raw, issuers_by_name))
+    backup = context.read_section(("backup",), sections.get("backup"), BackupConfig, lambda _raw: ())
+    if vault and not embedded and backup and backup != BackupConfig():
+        warnings.append(
+            context.document.make_validation_error(("backup",), f"is ignored: the section {NEEDS_EMBEDDED_STORAGE}")
+        )
+        backup = BackupConfig()
     dns = read_dns_config(environ, context.errors)
     (context.errors if strict else warnings).extend(validate_lego_ca_certificates(environ))
     for key_path, file in list_optional_ca_files(issuers, ui) if strict else ():
@@ -119,7 +126,7 @@ def load_config(
             read_ca_file_path(str(file))
         except ValueError as error:
             context.add_error(key_path, str(error))
-    if context.errors or not (common and vault and ui and acme_server and tls):
+    if context.errors or not (common and vault and ui and acme_server and tls and backup):
         raise ConfigInvalid(str(config_path), context.errors)
     config = Config(
         common=common,
@@ -131,6 +138,7 @@ def load_config(
         ui=ui,
         acme_server=acme_server,
         tls=tls,
+        backup=backup,
         environ={name: value for name, value in environ.items() if name != STORAGE_SECRET},
         referenced_secrets=referenced_secrets,
         digest=context.document.compute_digest(

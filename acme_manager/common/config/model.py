@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.common.config import readers
+from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import EmbeddedConfig
 from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.http_stores import HttpStoreConfig, read_http_store_config
@@ -464,6 +465,7 @@ class Config:
     ui: UiConfig = attrs.field(factory=UiConfig)
     acme_server: AcmeServerConfig = attrs.field(factory=AcmeServerConfig)
     tls: TlsConfig = attrs.field(factory=TlsConfig)
+    backup: BackupConfig = attrs.field(factory=BackupConfig)
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # process environment, then `.env`
     referenced_secrets: Mapping[SecretReference, str] = attrs.field(factory=dict, repr=False, eq=False)  # with values
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys

@@ -43,6 +43,11 @@ _CONTAINER_COMMANDS = (
         "kubectl logs job/BACKUP_JOB",
     ),
     _ContainerCommand(
+        "acme-manager-server backup-schedule",
+        "docker exec CONTAINER acme-manager-server backup-schedule",
+        "helm upgrade RELEASE CHART --reuse-values --set backup.enabled=true OPTIONS",
+    ),
+    _ContainerCommand(
         r"(acme-manager-server (?:storage status|-config-check|-dns\.check)[^`]*)",
         r"docker exec CONTAINER \1",
         r"kubectl exec POD -- \1",

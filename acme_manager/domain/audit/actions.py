@@ -162,6 +162,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "storage.backup": AuditActionDescription("Created a backup", "the file", "who can decrypt the backup"),
     "storage.ca": AuditActionDescription("Changed the private CA", "the file"),
     "storage.snapshot": AuditActionDescription("Saved a snapshot of the storage", "the file"),
+    "storage.download": AuditActionDescription("Downloaded a backup", "the file"),
     "storage.restore": AuditActionDescription("Restored the storage", "the file", "when the backup was made"),
     "storage.review": AuditActionDescription(
         "Completed the review of a restore", detail="the certificates that were on hold"

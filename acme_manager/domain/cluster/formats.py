@@ -119,6 +119,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 33 | the shared map counts the early renewals of ACME clients; older leaders would never remove the counts |
 | 33 | downloads have a `key_copy`, and the places of manual downloads are stored; older leaders would drop both |
 | 33 | running attempts have `dns_wait_seconds`, which the API of older nodes does not describe |
+| 34 | nodes publish the folders and errors of their daily backups; older leaders would not alert about them |
 """
 
 from __future__ import annotations
@@ -208,7 +209,8 @@ DOWNLOADED_COPIES = 33
 ENDPOINT_PROBLEM_DETAILS = 33
 RENEWAL_LOOPS = 33
 DNS_WAIT_PROGRESS = 33
-NEWEST = 33
+BACKUP_LOCATIONS = 34
+NEWEST = 34
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -33,6 +33,7 @@ _TITLES_AND_DESCRIPTIONS = {
         "Set up notifications",
         "Send alerts to a chat, PagerDuty, email or a webhook.",
     ),
+    ChecklistStep.BACKUP: ("Set up backups", "Keep a daily backup off this server, to survive the loss of its disk."),
 }
 
 
@@ -50,7 +51,7 @@ class ChecklistStepResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SetupChecklistResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The steps in their order. The checklist is `complete` if no step is open."""
+    """The steps in their order. The checklist is `complete` if no step is open. Vault needs no step `backup`."""
 
     complete: bool
     steps: list[ChecklistStepResponse]
@@ -59,6 +60,7 @@ class SetupChecklistResponse(msgspec.Struct, frozen=True, kw_only=True):
 async def build_setup_checklist() -> SetupChecklistResponse:
     """Return the checklist, for an administrator or an auditor. Raises StillStarting."""
     services = current_services()
+    backup_schedule = services.backups.status.schedule
     is_done = {
         ChecklistStep.ISSUER: bool(services.settings.issuers),
         ChecklistStep.DNS: bool(
@@ -67,6 +69,7 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ChecklistStep.CERTIFICATE: has_user_certificates(),
         ChecklistStep.HOST: await _has_verified_host(),
         ChecklistStep.NOTIFICATIONS: services.notifier.has_receiver_for_all_alerts,
+        ChecklistStep.BACKUP: services.backups.status.is_set_up,
     }
     # After the setup, a failure is an incident, which must not bring the checklist back.
     is_set_up = is_done[ChecklistStep.CERTIFICATE] and all(
@@ -78,6 +81,8 @@ async def build_setup_checklist() -> SetupChecklistResponse:
     works_without_dns = is_done[ChecklistStep.ISSUER] and (is_done[ChecklistStep.CERTIFICATE] or not has_acme_issuer)
     steps = []
     for step, (title, description) in _TITLES_AND_DESCRIPTIONS.items():
+        if step is ChecklistStep.BACKUP and backup_schedule == "not_needed":
+            continue
         status: StepStatus = "open"
         if is_done[step] and step not in failing_entries:
             status = "done"

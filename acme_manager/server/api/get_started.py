@@ -21,7 +21,7 @@ routes = Blueprint("get_started", __name__, url_prefix="/api/v1/get-started")
 
 @attrs.frozen(kw_only=True)
 class ChecklistStepsParams:
-    """The steps to change: `issuer`, `dns`, `certificate`, `host` or `notifications`."""
+    """The steps to change: `issuer`, `dns`, `certificate`, `host`, `notifications` or `backup`."""
 
     steps: tuple[str, ...] = ()
     dismissed: bool = True
@@ -41,6 +41,7 @@ async def change_checklist_steps() -> Response:
     """Dismiss steps of the Get started checklist.
 
     The change applies to all administrators. With `"dismissed": false`, the steps are shown again.
+    Dismissing `backup` means "I back up another way", and also ends the alert that no backups are scheduled.
     """
     params = await read_json_body(ChecklistStepsParams, strict=True)
     change_checklist_steps_with_audit(params.steps, is_dismissed=params.dismissed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from acme_manager.server.api import (
     alerts,
     audit,
+    backups,
     bulk_operations,
     cli_download,
     declarations,
@@ -69,6 +70,7 @@ API_BLUEPRINTS = (
     endpoint_management.routes,
     agent_checks.routes,
     reports.routes,
+    backups.routes,
     bulk_operations.routes,
     bulk_operations.cleanup_routes,
     ring.resync_routes,

@@ -23,6 +23,7 @@ from acme_manager.server.actions.alerts import (
     explain_first_outage,
     list_unfinished_operations,
 )
+from acme_manager.server.actions.backups import BackupsResponse, describe_backups
 from acme_manager.server.actions.cluster import ClusterStatusView
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
@@ -150,7 +151,7 @@ class UnfinishedOperation(msgspec.Struct, frozen=True, kw_only=True):
 class StatusResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The figures of the Overview page. `ok` is true if there is no alert and no outage. Times are in RFC 3339.
 
-    `renewals_per_day` covers 30 days. `running_orders` has the 100 oldest orders.
+    `renewals_per_day` covers 30 days. `running_orders` has the 100 oldest orders. `backups` is null for a token.
     """
 
     at: str
@@ -161,6 +162,7 @@ class StatusResponse(msgspec.Struct, frozen=True, kw_only=True):
     certificates: CertificateTotals
     outage: OutageSummary | None
     cluster: ClusterHealth
+    backups: BackupsResponse | None
     upcoming_renewals: list[UpcomingRenewal]
     renewals_per_day: list[DailyRenewals]
     running_orders: list[RunningOrder]
@@ -225,6 +227,7 @@ async def show_status() -> Response:
         ),
         outage=await _summarize_first_outage(viewer, visible),
         cluster=build_cluster_health(ClusterStatusView()),
+        backups=describe_backups() if viewer.is_admin_or_auditor else None,
         upcoming_renewals=[
             UpcomingRenewal(certificate=build_certificate_reference(entry.id), at=format_rfc3339(entry.plan.due))
             for entry in overview.following

@@ -162,14 +162,27 @@ SERVER = CliCommand(
             manual_page="installation/kubernetes.md",
         ),
         CliCommand(
+            name="backup-schedule",
+            summary="Turn on daily backups, or change their folders and keys.",
+            details="Run the command as root on each node with embedded storage. The server restarts if systemd "
+            "must give it access to a folder.",
+            examples=("", "-folder=/mnt/nas"),
+            flags_class="acme_manager.server.cli.installation.backup_schedule:BackupScheduleFlags",
+            manual_page="operations/backup.md",
+        ),
+        CliCommand(
             name="backup",
             summary="Write an encrypted backup of all data in storage.",
-            details="If FILE is a directory, a new file is created in it; - is standard output. -backup.recipient is "
-            "required. The backup does not include config.yml or .env.",
+            details="If FILE is a directory, a new file is created in it; - is standard output. With embedded storage, "
+            "the backup has the content and the keys of a daily backup. With -backup.recipient, which Vault "
+            "requires, the backup does not include config.yml or .env.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
-            examples=('/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',),
+            examples=(
+                "/var/backups",
+                '/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',
+            ),
             flags_class=_DRY_RUN_FLAGS_CLASS,
             shown_flags=(
                 *_FILE_FLAGS,

@@ -52,6 +52,7 @@ _MODULE_COMMANDS = {
     "invite": "installation.invite",
     "join": "installation.join",
     "api-key": "installation.api_key",
+    "backup-schedule": "installation.backup_schedule",
     "kubernetes-secret": "installation.kubernetes_secret",
     "storage": "data.storage",
 }

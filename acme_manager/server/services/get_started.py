@@ -34,6 +34,7 @@ class ChecklistStep(enum.StrEnum):
     CERTIFICATE = "certificate"
     HOST = "host"
     NOTIFICATIONS = "notifications"
+    BACKUP = "backup"  # dismissing this step means "I back up another way"
 
 
 class DismissedChecklistSteps:

@@ -27,6 +27,7 @@ from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.wiring import make_audit_log
+from acme_manager.server.services.backup.wiring import BackupServices, build_backup_services
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
@@ -117,6 +118,7 @@ class Services:
     access: AccessServices
     activity: ActivityServices
     alerts: AlertServices
+    backups: BackupServices
     catalogue: CatalogueServices
     certificates: CertificateServices
     endpoints: EndpointServices
@@ -332,6 +334,8 @@ def make_services(
         isolation=health.isolation,
     )
     tlsa = make_tlsa_monitor(deps, host_reports, issuing.store, issuing.key_reuse)
+    dismissed_steps = DismissedChecklistSteps(deps)
+    backups = build_backup_services(deps, health.backup, dismissed_steps, audit)
     alerting = make_alert_services(
         deps,
         health,
@@ -345,6 +349,7 @@ def make_services(
         endpoints,
         acme_clients,
         impact,
+        backups.status,
     )
     receivers = ReceiverStore(deps)
     silencer = Silencer(store=Silences(deps), audit=audit)
@@ -383,6 +388,7 @@ def make_services(
         access=access,
         activity=activity,
         alerts=alerting,
+        backups=backups,
         catalogue=catalogue,
         certificates=lifecycle,
         search=build_search_services(deps, lifecycle, audit),
@@ -418,7 +424,7 @@ def make_services(
             operations=operations, certificates=lifecycle.actions, moves=moves, impact=impact
         ),
         cleanup=build_storage_cleanup(deps, revocations.revoker, impact, audit),
-        dismissed_checklist_steps=DismissedChecklistSteps(deps),
+        dismissed_checklist_steps=dismissed_steps,
         installation_size=InstallationSize(deps),
         preflight=preflight,
         renewal_previewer=RenewalPreviewer(

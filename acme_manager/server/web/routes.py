@@ -6,6 +6,7 @@ from quart import Blueprint
 
 from acme_manager.server.web import (
     acme_server,
+    backups,
     bulk_operations,
     cluster,
     discovery,
@@ -77,6 +78,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     discovery.routes,
     endpoints.routes,
     cluster.routes,
+    backups.routes,
     bulk_operations.routes,
     receivers.routes,
     legacy.routes,

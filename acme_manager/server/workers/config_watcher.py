@@ -311,6 +311,7 @@ def diff_configs(old: Config, new: Config) -> list[ConfigChange]:
         *_diff_section_fields("ui", old.ui, new.ui),
         *_diff_section_fields("acme_server", old.acme_server, new.acme_server),
         *_diff_section_fields("tls", old.tls, new.tls),
+        *_diff_section_fields("backup", old.backup, new.backup),
         *_diff_mappings("", old.environ, new.environ),
     ]
     return sorted(differences, key=lambda change: change.path)

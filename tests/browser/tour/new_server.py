@@ -33,6 +33,7 @@ _EMPTY_PAGES = (
     "tokens",
     "teams",
     "notifications",
+    "backups",
     "acme-clients",
     "audit",
     "cluster",

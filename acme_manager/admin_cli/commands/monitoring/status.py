@@ -13,7 +13,7 @@ from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time_with_distance
+from acme_manager.admin_cli.text import format_count, format_time, format_time_with_distance
 
 _MAX_PRINTED_ALERTS = 10
 _MIN_DATED_OUTAGE_AGE = timedelta(minutes=1)  # the server reports the present for an unknown start
@@ -61,12 +61,27 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Cluster", describe_cluster_health(summary["cluster"])),
             ("Health", _describe_health_totals(summary.get("health"))),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
+            ("Last backup", _describe_last_backup(summary.get("backups"))),
             ("Running orders", [format_id(order["certificate"]["id"]) for order in summary["running_orders"]]),
             ("Bulk operations", operations),
             ("Outage", _describe_outage(summary["outage"], summary["at"])),
             ("Alerts", color_by_severity(alert_text, summary["severity"])),
         ]
     )
+
+
+def _describe_last_backup(backups: JsonObject | None) -> str | None:
+    if backups is None or backups["schedule"] == "not_needed":  # tokens and older servers get no such field
+        return None
+    if backups["schedule"] == "another_way":
+        return "unknown (made another way)"
+    folders = {
+        location["folder"]
+        for location in backups["locations"]
+        if location["kind"] != "before_upgrade" and not location["error"]
+    }
+    place = ", ".join(sorted(folders)) or backups["description"].lower()
+    return f"{format_time(backups['last_backup_at']) or 'never'} ({place})"
 
 
 def describe_cluster_health(cluster: JsonObject) -> Colored:

@@ -43,7 +43,13 @@ from acme_manager.server.services.backup.directory import (
     list_backups,
     name_new_backup,
 )
-from acme_manager.server.services.backup.encryption import Recipient, encrypt_and_verify, parse_recipient_key
+from acme_manager.server.services.backup.encryption import (
+    Recipient,
+    describe_recipients,
+    encrypt_and_verify,
+    parse_recipient_key,
+)
+from acme_manager.server.services.backup.server_backup import write_server_backup
 from acme_manager.server.services.runtime.storage import open_storage
 
 _STORAGE_CONNECTIONS = 8
@@ -60,7 +66,7 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
     config = await _locate_storage_to_back_up(config, flags)
     prefixes = get_backup_prefixes(config.vault)
     if flags.dry_run:
-        _parse_backup_recipients(flags)
+        _parse_backup_recipients(config, flags)
         async with open_storage_for_dry_run(config, flags) as existing_storage:
             creator = BackupCreator(storage=existing_storage, prefixes=prefixes)
             _print_dry_run(await _choose_backup_file(creator, target, started_at), policy)
@@ -69,7 +75,7 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
         open_storage(config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS) as storage,
         track_backup_outcome(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
     ):
-        recipients = _parse_backup_recipients(flags)
+        recipients = _parse_backup_recipients(config, flags)
         creator = BackupCreator(storage=storage, prefixes=prefixes)
         backup = await _choose_backup_file(creator, target, started_at)
         header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at), cluster=backup.cluster)
@@ -79,18 +85,22 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
             "backup",
             "storage.backup",
             Ref(kind=ObjectKind.FILE, name=str(backup.path)),
-            f"for {', '.join(flags.backup_recipient)}",
+            f"for {describe_recipients(flags.backup_recipient or config.backup.recipients)}",
         )
         async with audit_command(config.vault, command):
             with open_for_atomic_replace(backup.path, use_invoker_privileges) as output:
-                await encrypt_and_verify(output, recipients, partial(creator.stream_backup, header))
+                if flags.backup_recipient:
+                    await encrypt_and_verify(output, recipients, partial(creator.stream_backup, header))
+                else:
+                    await write_server_backup(output, creator, header, config, flags, recipients)
     print(f"{backup.path} written and verified; {creator.totals}", file=choose_message_stream(backup.path))
-    print(
-        f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
-        "those files up separately. Keep the backup's decryption key in a different place from this backup and "
-        "from the copies of those files.",
-        file=choose_message_stream(backup.path),
-    )
+    if flags.backup_recipient:
+        print(
+            f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. "
+            "Back up those files separately. Keep the backup's decryption key in a different place from this backup "
+            "and from the copies of those files.",
+            file=choose_message_stream(backup.path),
+        )
     if policy is not None:
         _delete_files(_list_files_to_delete(backup, policy, is_written=True))
         _print_kept_backups(backup, policy)
@@ -124,7 +134,9 @@ async def _locate_storage_to_back_up(config: Config, flags: Flags) -> Config:
     return config
 
 
-def _parse_backup_recipients(flags: Flags) -> Sequence[Recipient]:
+def _parse_backup_recipients(config: Config, flags: Flags) -> Sequence[Recipient]:
+    if not flags.backup_recipient and config.embedded is not None:
+        return list(map(parse_recipient_key, config.backup.recipients))
     if not flags.backup_recipient:
         message = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
         raise make_flag_error("-backup.recipient", message)

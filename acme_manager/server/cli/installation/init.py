@@ -49,6 +49,7 @@ from acme_manager.server.http01.external_store import HTTP01
 from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, check_http01_reachability
 from acme_manager.server.ring.settings import list_remote_member_hosts
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
+from acme_manager.server.setup.backup_folders import is_backup_timer_enabled
 from acme_manager.server.setup.installed_config import load_installed_config
 from acme_manager.server.setup.other_node import is_node_serving_tls
 
@@ -157,6 +158,7 @@ class ServerConfigWriter:
             {"common": common},
             *([{"issuer": issuers}] if issuers else []),
             {"storage": storage},
+            *([{"backup": _choose_backup_settings(places)}] if EMBEDDED in storage else []),
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
         self._append_env_variables(variables)
@@ -481,6 +483,11 @@ def _print_restricted_issuers_notice(issuers: Mapping[str, Settings]) -> None:
 async def _check_vault_is_readable(vault: VaultConfig) -> None:
     async with open_vault(vault, CollectorRegistry()) as storage:
         await storage.get(FENCE.build_path(vault.certificate_prefix))
+
+
+def _choose_backup_settings(places: ServerInstallationPaths) -> Settings:
+    has_timer = places.has_systemd_service and is_backup_timer_enabled()
+    return {"daily": not has_timer, "admin_downloads": True}
 
 
 def _generate_base64_secret() -> str:

@@ -32,7 +32,8 @@ _CONTAINER_START_INSTRUCTIONS = "\nNext, start the server's container with the s
 _CONTAINER_NEXT_STEPS_TEMPLATE = """{begin} the container's published port in a browser,
 for example https://localhost:8989, and log in with the API key.
 
-Back up the configuration and its secrets. Without the storage secret, embedded storage can't be decrypted.
+Keep the configuration and its secrets off this machine. With embedded storage, the server makes a daily backup, and a
+restore needs storage.secret and one backup file. Settings > Backups shows how to copy backups off the volume.
 
     docker cp CONTAINER:{config_dir} acme-manager-config
 
@@ -41,9 +42,13 @@ This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with
     {pin}
 """
 _BACKUP_REMINDER = """
-Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
+Keep the storage secret off this machine, for example in a password manager:
 
     cat {path}
+
+A restore needs that secret and one backup file. The daily backups are on this disk, so add a mounted folder:
+
+    acme-manager-server backup-schedule -folder=/mnt/nas{flags}
 """
 _SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
@@ -65,7 +70,9 @@ def format_next_steps(places: ServerInstallationPaths, *, is_running: bool) -> s
         )
     return _NEXT_STEPS_TEMPLATE.format(
         begin=_RUNNING_NOTICE if is_running else _START_INSTRUCTIONS.format(start=places.format_start_command()),
-        secret=_BACKUP_REMINDER.format(path=places.storage_secret_file) if config.embedded else "",
+        secret=_BACKUP_REMINDER.format(path=places.storage_secret_file, flags=places.path_flags_suffix)
+        if config.embedded
+        else "",
         flags=places.path_flags_suffix,
         first_step="Request your first certificate there."
         if config.issuers

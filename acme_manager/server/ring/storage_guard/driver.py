@@ -397,17 +397,19 @@ class StorageGuardDriver:
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
             identity = StorageIdentity(id=secrets.token_hex(8), format=identity.format if identity else formats.FIRST)
         data_format = self.get_data_format()
-        if not self._must_wait_for_storage_members():
+        if not self._must_keep_format():
             data_format = max(data_format, self._compute_common_readable_format())
         (superseded,) = self.view.accepted_watermark or (None,)
         if superseded is not None and data_format >= formats.STORAGE_GENERATIONS:
             identity = replace(identity, generation=max(identity.generation, superseded.identity.generation + 1))
         return replace(identity, format=data_format, test_copy=self._settings.is_test_copy, overwritten=None)
 
-    def _must_wait_for_storage_members(self) -> bool:
-        """Return True if a member of embedded storage may need the current format. New storage has no format yet."""
+    def _must_keep_format(self) -> bool:
+        """Return True if a backup or a member of embedded storage needs the current format. New storage has none."""
         if self.view.identity is None:
             return False
+        if self._settings.is_format_switch_delayed():
+            return True
         return self._settings.get_storage_hosts() is None or bool(self.list_hosts_blocking_new_format())
 
     def _compute_common_readable_format(self) -> int:

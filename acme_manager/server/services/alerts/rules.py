@@ -10,6 +10,7 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.server.services.alerts import system
 from acme_manager.server.services.alerts.approval_alerts import find_approval_requests, find_pending_acme_clients
+from acme_manager.server.services.alerts.backups import find_backup_problems
 from acme_manager.server.services.alerts.causes.linker import link_causes
 from acme_manager.server.services.alerts.certificate_alerts import find_certificate_problems
 from acme_manager.server.services.alerts.discovery_alerts import find_discovered_certificates
@@ -65,7 +66,7 @@ RULES: Sequence[Rule] = (
     Rule("workers", _from_context(system.find_failing_workers), Effect.BLOCKS_RENEWALS),
     Rule("DNS credentials", _from_context(system.find_failed_dns_credentials), Effect.BLOCKS_RENEWALS),
     Rule("exhausted rate limits", _from_context(find_exhausted_rate_limits)),
-    Rule("backups", _from_context(system.find_overdue_backup)),
+    Rule("backups", _from_context(find_backup_problems)),
     Rule("renewal windows", _from_context(system.find_moved_renewal_windows)),
     Rule("unrequested identities", _from_context(find_unrequested_identities)),
     Rule("previous CAs", _from_context(system.find_certificates_of_previous_cas)),

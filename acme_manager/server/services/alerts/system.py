@@ -36,7 +36,7 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
-from acme_manager.server.services.backup.backup import LastBackupMonitor
+from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
 from acme_manager.server.services.collections.damage import list_damaged_paths
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
@@ -81,7 +81,7 @@ class SystemAlertContext:
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
     budgets: CaRateLimitBudgets
-    backup: LastBackupMonitor
+    backups: BackupStatus
     issuer_findings: IssuerHealthRegistry
     dns_status: DnsStatusRecords
     renewability: RenewabilityMonitor
@@ -401,14 +401,6 @@ def _describe_workers(problems: Sequence[Problem], reader: Reader) -> Alert:
         return replace(alert, key=problems[0].key)
     nodes = format_truncated_name_list(sorted({problem.names[1] for problem in problems}))
     return replace(alert, title=f"{len(problems)} workers are failing on {nodes}")
-
-
-def find_overdue_backup(context: SystemAlertContext) -> Iterator[Problem]:
-    """Yield a problem if the scheduled backup is overdue."""
-    status = context.backup.record
-    if status is not None and status.is_overdue(context.clock.now()):
-        reason = "The scheduled backup is overdue" if status.last else "No backup has succeeded yet"
-        yield Problem(key="backup", code="backup", subject=_CLUSTER, reason=reason, since=status.last)
 
 
 def find_moved_renewal_windows(context: SystemAlertContext) -> Iterator[Problem]:

@@ -15,6 +15,7 @@ from acme_manager.server.services.alerts.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.alerts.rules import RULES
 from acme_manager.server.services.alerts.server_url import ManualUrlMetric
 from acme_manager.server.services.alerts.system import SystemAlertContext
+from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.catalogue.wiring import CatalogueServices
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
@@ -55,6 +56,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
     impact: ImpactAnalyzer,
+    backups: BackupStatus,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
     context = deps.context
@@ -67,7 +69,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         storage_denial=health.storage_denial,
         dependencies=health.dependencies,
         budgets=budgets,
-        backup=health.backup,
+        backups=backups,
         issuer_findings=context.issuer_health,
         dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
         renewability=deps.renewability,

@@ -568,18 +568,18 @@ LAST_BACKUP = Declaration[LastBackupRecord](
 
 
 class LastBackupMonitor:
-    """Exports the last backup's record as metrics.
+    """Exports the last scheduled backup as metrics, whether a timer or this node has made that backup.
 
     Both gauges are 0 without scheduled backups, and NaN until the record has been read from storage.
     """
 
     def __init__(self, registry: CollectorRegistry, stored: StoredCollection[LastBackupRecord]) -> None:
         self._stored = stored
-        self.record: LastBackupRecord | None = None
-        timestamp_help = (
-            "Unix time of the last scheduled backup by acme-manager-server backup; 0 if there has been none"
-        )
-        interval_help = "Expected seconds between scheduled backups, from -backup.interval"
+        self.timer_record: LastBackupRecord | None = None  # written by the command `backup`
+        self.is_loaded = False
+        self._daily_record: LastBackupRecord | None = None
+        timestamp_help = "Unix time of the last scheduled backup; 0 if there has been none"
+        interval_help = "Expected seconds between scheduled backups: one day, or -backup.interval"
         self._timestamp_gauge = Gauge(
             f"{METRIC_PREFIX}_backup_last_success_timestamp_seconds", timestamp_help, registry=registry
         )
@@ -590,7 +590,17 @@ class LastBackupMonitor:
     async def refresh_from_storage(self) -> None:
         """Read the record and update the gauges. While storage is unavailable, the previous values stay."""
         with suppress(Unavailable, Conflict):  # a Conflict means that the record was edited manually
-            record = await self._stored.read("")
-            self.record = record
-            self._interval_gauge.set(record.interval if record else 0.0)
-            self._timestamp_gauge.set(record.at.timestamp() if record else 0.0)
+            self.timer_record = await self._stored.read("")
+            self.is_loaded = True
+            self._update_gauges()
+
+    def set_daily_record(self, record: LastBackupRecord | None) -> None:
+        """Set this node's last daily backup, which takes precedence over the record of a timer."""
+        self._daily_record = record
+        if self.is_loaded:
+            self._update_gauges()
+
+    def _update_gauges(self) -> None:
+        record = self._daily_record or self.timer_record
+        self._interval_gauge.set(record.interval if record else 0.0)
+        self._timestamp_gauge.set(record.at.timestamp() if record else 0.0)

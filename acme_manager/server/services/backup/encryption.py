@@ -46,6 +46,11 @@ def parse_recipient_key(text: str) -> Recipient:
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {error}") from None
 
 
+def describe_recipients(public_keys: Sequence[str]) -> str:
+    """Return who can decrypt a backup. Without public keys, the key is derived from the storage secret."""
+    return ", ".join(public_keys) or "the storage secret"
+
+
 def unlock_key_file(content: bytes, passphrase: str) -> bytes:
     """Return the plain content of a key file, which may be encrypted as by `age -p`. Raises InvalidRequest."""
     with suppress(UnicodeDecodeError):  # `parse_private_keys` reports such content

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 import msgspec
+import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.load import ConfigSources
@@ -50,6 +51,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     issuers_changed: WakeupEvent  # rung to check the issuers now
     systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
     pauses: PauseDetector = msgspec.field(default_factory=PauseDetector)
+    upgrade_backup_made: trio.Event = msgspec.field(default_factory=trio.Event)  # in the earlier storage format
     is_usable_apprise_url: Callable[[str], Awaitable[bool]] = is_usable_apprise_url  # starts a process
 
     @classmethod

@@ -33,6 +33,7 @@ HELP_PAGES: Mapping[str, str] = {
     "dns": "manual/certificates/dns-01.html",
     "ratelimits": "manual/certificates/certificate-authorities.html#ca-rate-limits",
     "cluster": "manual/installation/high-availability.html",
+    "backups": "manual/operations/backup.html",
     "operations": "manual/certificates/bulk-operations.html",
     "notifications": "manual/operations/notifications.html",
     "teams": "manual/access/teams.html",
@@ -162,7 +163,8 @@ _SECTIONS = (
             MenuEntry(
                 "notifications", "Notifications", "settings messages email alerts channels receivers slack webhook"
             ),
-            MenuEntry("cluster", "Cluster", "settings nodes ring leader members vault workers backup"),
+            MenuEntry("backups", "Backups", "settings restore disaster recovery"),
+            MenuEntry("cluster", "Cluster", "settings nodes ring leader members vault workers"),
         ],
     ),
 )
@@ -209,6 +211,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "offboarding": viewer.is_admin_or_auditor,
         "users": viewer.is_admin_or_auditor,
         "notifications": viewer.is_admin_or_auditor,
+        "backups": viewer.is_admin_or_auditor,
         "cluster": viewer.sees_all,
     }
     return _select_pages(_SECTIONS, is_available)

@@ -13,6 +13,7 @@ import attrs
 import pytest
 import yaml
 
+from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.document import format_key_path
 from acme_manager.common.config.embedded import EmbeddedConfig
 from acme_manager.common.config.load import ConfigSources, load_config
@@ -43,6 +44,7 @@ SECTIONS = {
     "ui": UiConfig,
     "acme_server": AcmeServerConfig,
     "tls": TlsConfig,
+    "backup": BackupConfig,
 }
 HIDDEN_BUT_NOT_SECRET = {"ui.oidc.locked_users.[]"}
 

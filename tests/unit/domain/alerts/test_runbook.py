@@ -60,6 +60,7 @@ UNTESTED = {
     "login": "the tests of single sign-on cover it",
     "login provider": "the tests of single sign-on cover it",
     "offboarding": "tests/unit/server/access/test_offboarding.py follows the advice",
+    **dict.fromkeys(("backups off", "backup failed"), "tests/unit/server/services/backup/test_scheduler.py covers it"),
     **dict.fromkeys(("no_issuer", "held"), "the tests of issuers and of bulk operations cover it"),
     **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/server/services/alerts/test_rules.py covers it"),
     **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),

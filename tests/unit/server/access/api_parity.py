@@ -169,6 +169,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     # Cluster and notifications
     "GET /cluster": ["GET /cluster"],
     "POST /cluster-forget": ["DELETE /cluster/nodes/{name}"],
+    "GET /backups": ["GET /backups"],
+    "POST /backup-download": ["POST /backups/download"],
     "POST /cluster-resync": ["POST /operations/resync"],
     "GET /notifications": ["GET /receivers"],
     "POST /receiver-edit": ["PUT /receivers/{name}"],

@@ -459,6 +459,8 @@ ACCESS_API = (
     Route("POST /api/v1/users/offboard", ADMINISTRATOR, json={"user": "leaver", "force": True}),
     Route("GET /api/v1/users/offboarded", OVERSEERS, given=harness.given_offboarded_user, shows="leaver"),
     Route("POST /api/v1/users/readmit", ADMINISTRATOR, json={"user": "leaver"}, given=harness.given_offboarded_user),
+    Route("GET /api/v1/backups", OVERSEERS),
+    Route("POST /api/v1/backups/download", ADMINISTRATOR, status=409, changes=False),
     Route("GET /api/v1/get-started", OVERSEERS),
     Route("POST /api/v1/get-started", ADMINISTRATOR, json={"steps": ["dns"]}),
     Route("GET /api/v1/restore-review", OVERSEERS, given=harness.given_restore),
@@ -956,6 +958,8 @@ ADMINISTRATION_PAGES = (
     Route("POST /ui/cluster-resync", ADMINISTRATOR, form={}, changes=False),
     # The provider has no credentials, so the test ends before it sends anything.
     Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
+    Route("GET /ui/backups", OVERSEERS),
+    Route("POST /ui/backup-download", ADMINISTRATOR, form={}, status=409, changes=False),
     Route("POST /ui/get-started", ADMINISTRATOR, form={"steps": "dns"}),
     Route("GET /ui/notifications", OVERSEERS),
     Route("POST /ui/notifications-test", ADMINISTRATOR, form={"name": "chat"}, changes=False),

@@ -337,6 +337,22 @@ def test_new_storage_gets_newest_format_without_waiting_for_its_members() -> Non
     virtually(scenario)
 
 
+def test_single_node_leads_in_the_old_format_until_its_backup_is_made() -> None:
+    async def scenario(harness: Harness) -> None:
+        old = await harness.start(1, joins=(), max_readable_format=formats.NEWEST - 1)
+        await all_write(harness, formats.NEWEST - 1, within=30)
+        harness.kill(old)
+        backup_made = trio.Event()
+        node = await harness.start(1, joins=(), is_format_switch_delayed=lambda: not backup_made.is_set())
+        await trio.sleep(90)
+        assert node.ring.is_leader()
+        assert node.ring.get_data_format() == formats.NEWEST - 1
+        backup_made.set()
+        await all_write(harness, formats.NEWEST, within=30)
+
+    virtually(scenario)
+
+
 def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> None:
     async def scenario(harness: Harness) -> None:
         await harness.cluster()

@@ -104,6 +104,7 @@ GETS: Mapping[str, Get] = {
     "ui_dns_credentials.show_delete_dns_credentials_form": Get(who=Role.ADMIN, query={"name": "planted"}),
     "ui_dns.show_dns_page": Get(who=Role.PUBLIC),
     "ui_issuers.show_rate_limits_page": Get(who=Role.PUBLIC),
+    "ui_backups.show_backups_page": Get(who=Role.ADMIN),
     "ui_cluster.show_cluster_page": Get(who=Role.PUBLIC),
     "ui_cluster.show_remove_node_form": Get(who=Role.ADMIN, query={"name": "node-9"}),
     "ui_token_list.show_tokens_page": Get(who=Role.PUBLIC),
@@ -161,6 +162,7 @@ POSTS: Mapping[str, Post] = {
     "ui_imported_certificates.submit_automation": Post(who=Role.SCOPED, fields=_NAMED | {"new_issuer": "test"}),
     "ui_imported_certificates.submit_csr": Post(who=Role.SCOPED, fields=_NAMED),
     "ui_imported_certificates.submit_cancel_csr": Post(who=Role.SCOPED, fields=_NAMED | {"typed": "{name}"}),
+    "ui_backups.submit_backup_download": Post(who=Role.ADMIN),
     "ui_cluster.submit_storage_resync": Post(who=Role.ADMIN),
     "ui_private_ca.submit_revoke_private_certificate": Post(
         who=Role.ADMIN, fields={"issuer": "private", "serial": "abc"}

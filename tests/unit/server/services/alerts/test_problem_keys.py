@@ -27,6 +27,8 @@ RELEASED_KEYS = {
     "account at …",
     "answer …",
     "backup",
+    "backup failed … …",
+    "backups off",
     "certificates\0…",
     "config.yml",
     "damaged records",

@@ -350,9 +350,9 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                 services.health.checker.latest = {alert: latest}
                 async with view.expect_alert(alert):
                     services.health.checker.latest = {}
-            services.alerts.context.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
+            services.health.backup.timer_record = LastBackupRecord(NOW - timedelta(days=3), 3600)
             async with view.expect_alert("backup"):
-                services.alerts.context.backup.record = LastBackupRecord(NOW, 3600)
+                services.health.backup.timer_record = LastBackupRecord(NOW, 3600)
 
         with case("CAs"):
             findings.record_check("test", None, withdrawn={"classic": 2})

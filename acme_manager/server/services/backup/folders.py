@@ -1,0 +1,94 @@
+"""The folders that hold the server's own backups. All functions block, and raise OSError."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from datetime import datetime
+from pathlib import Path
+
+from acme_manager.common.util.files import fsync_folder
+from acme_manager.server.services.backup.directory import BackupFile, list_abandoned_files, list_backups
+
+KEPT_DAYS = 7
+_MIN_FREE_BYTES = 200 << 20  # embedded storage shares the disk, and needs 144 MB to keep its reserve
+
+
+def find_newest_backup(folder: Path, cluster: str, now: datetime) -> BackupFile | None:
+    """Return a cluster's newest backup that is neither empty nor dated in the future."""
+    for backup in reversed(list_backups(folder) if folder.is_dir() else ()):
+        if backup.cluster == cluster and not backup.is_dated_after(now) and backup.has_content():
+            return backup
+    return None
+
+
+def delete_surplus_backups(newest: BackupFile, now: datetime, kept_days: int) -> None:
+    """Keep the last backup of each of the latest days that have backups, and delete the cluster's other backups.
+
+    Age does not count, so a wrong clock can't empty the folder, and many backups on one day displace no earlier day.
+    Backups that are dated in the future have an allowance of their own, because this host's clock may be wrong.
+    """
+    backups = [backup for backup in list_backups(newest.path.parent) if backup.cluster == newest.cluster]
+    kept_backups = {newest}
+    for is_in_future in (False, True):
+        last_by_day = {
+            backup.made.date(): backup
+            for backup in backups
+            if backup.is_dated_after(now) == is_in_future and backup.has_content()
+        }
+        kept_backups.update(sorted(last_by_day.values())[-kept_days:])
+    for backup in backups:
+        if backup not in kept_backups:
+            backup.path.unlink(missing_ok=True)
+
+
+def prepare_local_folder(folder: Path) -> None:
+    """Create a folder that only this node writes to, remove partial files, and check that another backup fits."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for partial_file in folder.glob(".*.new"):
+        partial_file.unlink()
+    largest_size = max((backup.path.stat().st_size for backup in list_backups(folder)), default=0)
+    require_space_for_storage(folder, largest_size)
+
+
+def require_space_for_storage(folder: Path, planned_bytes: int = 0) -> None:
+    """Raise OSError if embedded storage would run short of disk space after `planned_bytes` are written."""
+    if shutil.disk_usage(folder).free - planned_bytes < _MIN_FREE_BYTES:
+        raise OSError(f"the disk is almost full: a backup would leave less than {_MIN_FREE_BYTES >> 20} MB for storage")
+
+
+def require_mounted(folder: Path, state_folder: Path) -> None:
+    """Raise OSError unless a folder exists on another file system than `/` and the server's data."""
+    if not folder.is_dir():
+        raise OSError("the folder does not exist, or its file system is not mounted")
+    own_devices = {path.stat().st_dev for path in (Path("/"), state_folder) if path.exists()}
+    if folder.stat().st_dev in own_devices:
+        raise OSError("the folder is on the server's own disk: no other file system is mounted there")
+
+
+def copy_to_mounted_folder(backup: BackupFile, folder: Path, now: datetime) -> BackupFile:
+    """Copy a backup unless the folder is up to date, and return the folder's newest backup."""
+    require_mounted(folder, backup.path.parent)
+    newest = find_newest_backup(folder, backup.cluster, now)
+    if newest is None or newest.made < backup.made:
+        for abandoned_file in list_abandoned_files(folder, now):
+            abandoned_file.unlink(missing_ok=True)
+        newest = BackupFile(backup.made, backup.cluster, folder / backup.path.name)
+        _copy_atomically(backup.path, newest.path)
+    delete_surplus_backups(newest, now, KEPT_DAYS)
+    return newest
+
+
+def _copy_atomically(source: Path, target: Path) -> None:
+    """Copy a file. A symbolic link at the target is replaced, not followed: other machines may write to the folder."""
+    descriptor, partial_name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.", suffix=".new")
+    try:
+        with os.fdopen(descriptor, "wb") as output, source.open("rb") as content:
+            shutil.copyfileobj(content, output)
+            output.flush()
+            os.fsync(descriptor)
+        Path(partial_name).replace(target)
+        fsync_folder(target.parent)
+    finally:
+        Path(partial_name).unlink(missing_ok=True)

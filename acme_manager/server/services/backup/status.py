@@ -1,0 +1,98 @@
+"""Tracks who makes the cluster's backups, and the last backup and error in each folder of each node."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Literal
+
+import msgspec
+
+from acme_manager.common.config.model import Config
+from acme_manager.domain.cluster import formats
+from acme_manager.server.services.backup.backup import LastBackupMonitor, LastBackupRecord
+from acme_manager.server.services.get_started import ChecklistStep, DismissedChecklistSteps
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.state.tables import NodeAttribute
+
+BACKUP_INTERVAL = timedelta(days=1)
+BackupSchedule = Literal["daily", "timer", "another_way", "not_needed", "off"]
+LocationKind = Literal["local", "mounted", "before_upgrade"]
+
+
+class BackupLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """A folder of a node, with the name and time of its newest backup. `error` says why the last attempt failed."""
+
+    node: str
+    kind: LocationKind
+    folder: str
+    file: str = ""
+    made_at: datetime | None = None
+    error: str = ""
+
+
+def has_daily_backups(config: Config) -> bool:
+    """Return True if the server makes backups itself. A test copy has production's settings, but makes none."""
+    return config.backup.daily and not config.common.test_copy
+
+
+class BackupStatus:
+    """The state of backups, for pages, alerts and metrics."""
+
+    def __init__(self, deps: NodeDeps, monitor: LastBackupMonitor, dismissed_steps: DismissedChecklistSteps) -> None:
+        self.monitor = monitor
+        self._own_locations: Sequence[BackupLocation] = ()
+        self._deps = deps
+        self._dismissed_steps = dismissed_steps
+        self._shared = NodeAttribute(deps.ring, "backups")
+
+    @property
+    def schedule(self) -> BackupSchedule:
+        """Who makes the backups. A working daily timer replaces the server, unless mounted folders need copies."""
+        config = self._deps.settings.config
+        timer = self.monitor.timer_record
+        is_timer_working = timer is not None and abs(self._deps.clock.now() - timer.at) < 1.5 * BACKUP_INTERVAL
+        if has_daily_backups(config) and (config.backup.folders or not is_timer_working):
+            return "daily"
+        if timer is not None:
+            return "timer"
+        if config.embedded is None or self._deps.is_test_copy or self._deps.context.flags.dev:
+            return "not_needed"
+        if config.embedded.snapshot_path or ChecklistStep.BACKUP in self._dismissed_steps:
+            return "another_way"
+        return "off"
+
+    @property
+    def is_set_up(self) -> bool:
+        """Whether an administrator has chosen a place for backups, by a mounted folder, a timer or snapshots."""
+        embedded = self._deps.settings.config.embedded
+        return self.makes_copies or self.monitor.timer_record is not None or bool(embedded and embedded.snapshot_path)
+
+    @property
+    def makes_copies(self) -> bool:
+        """Whether the server copies its daily backups to mounted folders."""
+        config = self._deps.settings.config
+        return has_daily_backups(config) and bool(config.backup.folders)
+
+    @property
+    def is_data_unprotected(self) -> bool:
+        """Whether there are certificates, and nothing is known to back them up."""
+        return self.monitor.is_loaded and self.schedule == "off" and len(self._deps.state.certificates) > 0
+
+    def publish(self, locations: Sequence[BackupLocation]) -> None:
+        """Replace this node's locations, and update the metrics."""
+        self._own_locations = locations
+        is_shared = bool(locations) or self._shared.value_of_node(self._deps.ring.name) is not None
+        if is_shared and self._deps.ring.get_data_format() >= formats.BACKUP_LOCATIONS:
+            self._shared.publish(msgspec.json.encode(locations))
+        times = [location.made_at for location in locations if location.kind == "local" and location.made_at]
+        self.monitor.set_daily_record(LastBackupRecord(max(times), BACKUP_INTERVAL.total_seconds()) if times else None)
+
+    def list_locations(self) -> list[BackupLocation]:
+        """Return the locations of all running nodes, sorted by node."""
+        locations = list(self._own_locations)
+        for value in self._shared.values_of_other_nodes().values():
+            with suppress(msgspec.DecodeError):  # from a later release
+                locations += msgspec.json.decode(value, type=list[BackupLocation])
+        return sorted(locations, key=lambda location: location.node)

@@ -1,0 +1,72 @@
+"""Tests of `acme-manager-server backup-schedule`."""
+
+from __future__ import annotations
+
+import pyrage
+import pytest
+
+from acme_manager.common.config.backup import BackupConfig
+from acme_manager.common.config.load import load_config
+from acme_manager.common.installation.files import ServerInstallationPaths
+from acme_manager.server.cli.installation import backup_schedule
+from acme_manager.server.setup import backup_folders
+
+
+@pytest.fixture
+def config(tmp_path):
+    path = tmp_path / "config.yml"
+    path.write_text(f"storage:\n  embedded:\n    path: {tmp_path}/storage\n")
+    return path
+
+
+@pytest.fixture
+def systemctl_calls(tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
+    monkeypatch.setattr(backup_schedule, "run_host_command", lambda command: calls.append(command[1]))
+    monkeypatch.setattr(backup_folders, "DROP_IN_FILE", tmp_path / "unit.d/folders.conf")
+    monkeypatch.setattr(backup_folders, "_TIMER_LINK", tmp_path / "timer")
+    monkeypatch.setattr(backup_folders, "_HIDDEN_FOLDERS", ())
+    return calls
+
+
+def run(config, *flags):
+    return backup_schedule.main([f"-config-path={config}", *flags])
+
+
+def test_folder_is_added_once_and_removed_with_its_permission(config, systemctl_calls, tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_folders, "require_mounted", lambda *_folders: None)
+    folder = tmp_path / "acme-manager-backups"
+    recipient = str(pyrage.x25519.Identity.generate().to_public())
+    assert run(config, f"-folder={tmp_path}", "-dry-run") == 0
+    assert list(tmp_path.iterdir()) == [config]
+    assert load_config(config, {}).backup == BackupConfig()
+
+    assert run(config, f"-folder={tmp_path}", f"-recipient={recipient}") == 0
+    assert run(config, f"-folder={folder}/") == 0
+    assert load_config(config, {}).backup == BackupConfig(daily=True, folders=(folder,), recipients=(recipient,))
+    assert 'ReadWritePaths="-/' in backup_folders.DROP_IN_FILE.read_text()
+    assert systemctl_calls == ["daemon-reload", "try-restart", "try-reload-or-restart"]
+
+    assert run(config, f"-remove-folder={tmp_path}") == 0
+    assert load_config(config, {}).backup.folders == ()
+    assert folder.is_dir()
+    assert not backup_folders.DROP_IN_FILE.exists()
+
+
+@pytest.mark.parametrize(
+    "flag", ["-folder={}", "-folder={}/missing", "-folder=", "-remove-folder={}", "-recipient=AGE-SECRET-KEY-1X"]
+)
+def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
+    text = config.read_text()
+    assert run(config, flag.format(tmp_path)) == 1
+    assert config.read_text() == text
+    assert list(tmp_path.iterdir()) == [config]
+    assert "SECRET-KEY" not in capsys.readouterr().err
+
+
+def test_enabled_timer_gets_no_second_schedule(config, systemctl_calls, tmp_path):
+    (tmp_path / "timer").symlink_to("acme-manager-backup.timer")
+    assert run(config) == 1
+    assert not load_config(config, {}).backup.daily
+    assert systemctl_calls == []

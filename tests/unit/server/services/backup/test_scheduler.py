@@ -1,0 +1,281 @@
+"""Tests of the server's own backups, with restarts, wrong clocks, full disks and failing mounts."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import threading
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from types import SimpleNamespace
+
+import attrs
+import pyrage
+import pytest
+
+from acme_manager.common.config.backup import BackupConfig
+from acme_manager.common.config.embedded import EmbeddedConfig, StorageSecret
+from acme_manager.common.config.model import Flags
+from acme_manager.common.errors import StorageUnavailable
+from acme_manager.domain.cluster import formats
+from acme_manager.server.services.alerts.backups import find_backup_problems
+from acme_manager.server.services.backup import folders, scheduler
+from acme_manager.server.services.backup.backup import track_backup_outcome
+from acme_manager.server.services.backup.directory import list_backups, name_new_backup
+from acme_manager.server.services.backup.encryption import parse_private_keys
+from acme_manager.server.services.backup.secret_keys import derive_key_file
+from acme_manager.server.services.settings import Settings
+from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.services import harness
+from tests.unit.server.web.browser import Form, administrator
+
+SECRET = StorageSecret(bytes(32))
+SECRET_KEYS = parse_private_keys(derive_key_file(SECRET))
+CLUSTER = "0123456789abcdef"
+DAY = timedelta(days=1)
+
+
+class Node:
+    """An in-memory node that is configured for embedded storage."""
+
+    def __init__(self, api, clock):
+        self.api = api
+        self.clock = clock
+        self.deps = api.harness.base
+        self.local = api.services.backups.local
+        self.restart()
+
+    def restart(self):
+        self.scheduler = scheduler.BackupScheduler(self.deps, self.local, self.api.services.backups.status)
+
+    def configure(self, **settings):
+        config = self.deps.settings.config
+        backup = attrs.evolve(config.backup, **settings)
+        self.deps.settings.apply_config(attrs.evolve(config, backup=backup, digest=repr(backup)))
+
+    async def run_after(self, delay=timedelta(minutes=5)):
+        self.clock.at += delay
+        await self.scheduler.make_due_backups()
+        return list_backups(self.local.folder) if self.local.folder.exists() else []
+
+    async def issue(self):
+        await self.api.harness.certificates.request(harness.ALICE, harness.certificate_params())
+
+    async def renew(self):
+        [certificate] = self.deps.state.certificates.records()
+        await self.api.harness.certificates.renew(certificate.id, "test", quiet=True)
+        assert self.deps.state.certificates.get(certificate.key).fingerprint != certificate.fingerprint
+
+    @property
+    def alerts(self):
+        return [problem.code for problem in find_backup_problems(self.api.services.alerts.context)]
+
+
+@pytest.fixture
+def open_node(tmp_path, monkeypatch):
+    make_settings = harness.settings_with
+    (tmp_path / "config.yml").write_text("common: {}\n")
+
+    @asynccontextmanager
+    async def open_configured_node(*, daily=True, dev=False, has_vault=False):
+        embedded = None if has_vault else EmbeddedConfig(path=tmp_path / "storage", secret=SECRET)
+
+        def make_embedded_settings(*arguments):
+            config = make_settings(*arguments).config
+            return Settings(attrs.evolve(config, embedded=embedded, backup=BackupConfig(daily=daily)))
+
+        monkeypatch.setattr(harness, "settings_with", make_embedded_settings)
+        clock = harness.MovableClock()
+        flags = Flags(config_path=str(tmp_path / "config.yml"), env_config_path=str(tmp_path / ".env"), dev=dev)
+        async with open_api(clock=clock, flags=flags) as api:
+            await api.services.health.backup.refresh_from_storage()
+            yield Node(api, clock)
+
+    return open_configured_node
+
+
+def fill_disk(monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=100 << 20))
+
+
+async def test_restarts_neither_repeat_nor_skip_a_backup(open_node):
+    async with open_node() as node:
+        [empty] = await node.run_after()
+        await node.issue()
+        [first] = await node.run_after()
+        assert first != empty
+        node.restart()
+        assert await node.run_after() == [first]
+        (node.local.folder / ".killed.new").touch()
+        assert len(await node.run_after(DAY)) == 2
+        assert not list(node.local.folder.glob(".*.new"))
+        assert first.path.name not in (await (await administrator(node.api)).get("backups")).text
+        status = await (await node.api.client.get("/api/v1/status", headers=ADMIN)).get_json()
+        assert [location["folder"] for location in status["backups"]["locations"]] == [str(node.local.folder)]
+
+
+async def test_backup_from_the_future_does_not_suspend_backups(open_node):
+    async with open_node() as node:
+        await node.run_after(400 * DAY)
+        assert len(await node.run_after(-400 * DAY)) == 2
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_retention_is_bounded_and_keeps_a_week_with_any_clock(tmp_path, seed):
+    rng = random.Random(seed)
+    now = harness.NOW
+    foreign = name_new_backup(tmp_path, now, "f" * 16)
+    foreign.path.write_text("backup")
+    days = set()
+    for _ in range(80):
+        now += rng.choice([timedelta(hours=1), timedelta(hours=1), DAY, DAY, 900 * DAY, -700 * DAY])
+        days.add(now.date())
+        backup = name_new_backup(tmp_path, now, CLUSTER)
+        backup.path.write_text("backup")
+        folders.delete_surplus_backups(backup, now, 7)
+        kept = list_backups(tmp_path)
+        assert {backup, foreign} <= set(kept)
+        assert len(kept) <= 16
+        assert len({file.made.date() for file in kept if file != foreign}) >= min(7, len(days))
+
+
+async def test_own_recipient_excludes_the_storage_secret_at_once(open_node):
+    key = pyrage.x25519.Identity.generate()
+    async with open_node() as node:
+        [backup] = await node.run_after()
+        assert pyrage.decrypt(backup.path.read_bytes(), SECRET_KEYS)
+        node.configure(recipients=(str(key.to_public()),))
+        [backup] = await node.run_after()
+        assert pyrage.decrypt(backup.path.read_bytes(), [key])
+        with pytest.raises(pyrage.DecryptError):
+            pyrage.decrypt(backup.path.read_bytes(), SECRET_KEYS)
+
+
+async def test_full_disk_keeps_old_backups_and_does_not_stop_renewals(open_node, monkeypatch):
+    async with open_node() as node:
+        await node.issue()
+        backups = await node.run_after()
+        with monkeypatch.context() as patch:
+            fill_disk(patch)
+            assert await node.run_after(DAY) == backups
+            assert node.alerts == ["backup failed"]
+            await node.renew()
+        assert len(await node.run_after()) == 2
+        assert node.alerts == []
+
+
+async def test_missing_mount_is_a_failure_until_the_folder_is_removed(open_node, tmp_path):
+    (tmp_path / "unmounted").mkdir()
+    async with open_node() as node:
+        node.configure(folders=(tmp_path / "missing", tmp_path / "unmounted"))
+        assert await node.run_after()
+        assert node.alerts == ["backup failed"] * 2
+        assert not list_backups(tmp_path / "unmounted")
+        node.configure(folders=())
+        await node.run_after()
+        assert node.alerts == []
+
+
+async def test_hanging_mount_takes_one_thread_and_blocks_nothing(open_node, tmp_path, monkeypatch):
+    hanging = tmp_path / "hanging"
+    working = tmp_path / "working"
+    working.mkdir()
+    released = threading.Event()
+    hanging_calls = []
+
+    def hang(folder, _state_folder):
+        if folder == hanging:
+            hanging_calls.append(folder)
+            released.wait(60)
+
+    monkeypatch.setattr(folders, "require_mounted", hang)
+    async with open_node() as node:
+        await node.issue()
+        try:
+            node.configure(folders=(hanging,))
+            with monkeypatch.context() as patch:
+                patch.setattr(scheduler, "_COPY_TIMEOUT_SECONDS", 0.05)
+                while not hanging_calls:
+                    await node.run_after()
+            node.configure(folders=(hanging, working))
+            backups = await node.run_after(DAY)
+            await node.renew()
+            assert node.alerts == ["backup failed"]
+            assert len(hanging_calls) == 1
+            assert (working / backups[-1].path.name).read_bytes() == backups[-1].path.read_bytes()
+        finally:
+            released.set()
+
+
+async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open_node, monkeypatch):
+    async with open_node() as node:
+        await node.issue()
+        monkeypatch.setattr(formats, "NEWEST", formats.NEWEST + 1)
+        monkeypatch.setattr(type(node.deps.ring), "get_data_format", lambda _ring: formats.NEWEST - 1)
+        with monkeypatch.context() as patch:
+            fill_disk(patch)
+            await node.run_after()
+            assert not node.deps.context.upgrade_backup_made.is_set()
+            await node.renew()
+        await node.run_after()
+        assert node.deps.context.upgrade_backup_made.is_set()
+        [backup] = list_backups(node.local.upgrade_folder)
+        for _ in range(8):
+            daily_backups = await node.run_after(DAY)
+        assert len(daily_backups) == 7
+        assert list_backups(node.local.upgrade_folder) == [backup]
+
+
+async def test_working_timer_gets_no_second_schedule(open_node):
+    async with open_node() as node:
+        async with track_backup_outcome(node.deps.storage, "certificates", node.clock.now(), DAY.total_seconds()):
+            pass
+        assert not await node.run_after()
+        assert node.alerts == []
+        assert await node.run_after(2 * DAY)
+        assert node.alerts == ["backup"]
+
+
+async def test_only_the_explicit_choice_ends_the_alert_about_missing_backups(open_node):
+    async with open_node(daily=False) as node:
+        assert node.alerts == []
+        await node.issue()
+        assert not await node.run_after()
+        admin = await administrator(node.api)
+        overview = await admin.get()
+        assert "No backups are scheduled" in overview.text
+        await admin.submit(Form.read(overview.id("get-started").all("form")[0]))  # dismisses the checklist
+        assert node.alerts == ["backups off"]
+        await admin.submit((await admin.get("backups")).form("get-started"))
+        assert node.alerts == []
+
+
+@pytest.mark.parametrize("kind", ["vault", "dev", "test copy"])
+async def test_other_servers_get_no_reminder(open_node, kind):
+    async with open_node(daily=kind == "test copy", dev=kind == "dev", has_vault=kind == "vault") as node:
+        await node.issue()
+        config = node.deps.settings.config
+        common = attrs.evolve(config.common, test_copy=kind == "test copy")
+        node.deps.settings.apply_config(attrs.evolve(config, common=common))
+        checklist = await (await node.api.client.get("/api/v1/get-started", headers=ADMIN)).get_json()
+        assert "backup" not in [step["step"] for step in checklist["steps"]]
+        assert node.alerts == []
+
+
+async def test_download_needs_the_setting_and_a_stored_audit_entry(open_node, monkeypatch):
+    async def fail_to_write(*_arguments, **_options):
+        raise StorageUnavailable("read-only")
+
+    async with open_node() as node, audited(node.api):
+
+        async def download():
+            return await node.api.client.post("/api/v1/backups/download", headers=ADMIN)
+
+        assert (await download()).status_code == 409
+        node.configure(admin_downloads=True)
+        assert pyrage.decrypt(await (await download()).get_data(), SECRET_KEYS)
+        assert len(await entries(node.api, "?action=storage.download")) == 2
+        with monkeypatch.context() as patch:
+            patch.setattr(node.api.harness.storage, "put", fail_to_write)
+            assert (await download()).status_code == 503
