@@ -43,6 +43,16 @@ class RenewParams:
 
 
 @attrs.frozen(kw_only=True)
+class EnrollmentParams(RenewParams):
+    """The certificate to install: either `name`, or `issuer` and `domain`.
+
+    - `target`: what will use the certificate, as an `id` from GET `/api/v1/targets`. The default is `web-server`.
+    """
+
+    target: str = ""
+
+
+@attrs.frozen(kw_only=True)
 class ManualRenewalParams(RenewParams):
     """The certificate to renew: either `name`, or `issuer` and `domain`.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Any
@@ -31,6 +32,7 @@ from acme_manager.admin_cli.output import (
     can_prompt,
     color_by_severity,
     confirm,
+    is_terminal,
     print_fields,
     print_json,
     print_note,
@@ -38,6 +40,7 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.status import merge_status_columns, merge_status_fields
+from acme_manager.admin_cli.targets import TARGET_COLUMNS, ask_for_target, print_guides, print_target_notes
 from acme_manager.admin_cli.text import (
     format_command,
     format_count,
@@ -208,25 +211,63 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     "add",
     examples="""
     acme-manager host add www.example.com
+    acme-manager host add www.example.com --target container
     acme-manager host add www.example.com --unattended | ssh root@web-3 sh
     """,
 )
 @certificate_argument
+@click.option(
+    "--target",
+    metavar="ID",
+    help="What will use the certificate: see `host targets`. Default: a question on a terminal, otherwise web-server.",
+)
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @click.pass_obj
-def add_host(session: Session, /, unattended: bool, **selection: Any) -> None:
+def add_host(session: Session, /, target: str | None, unattended: bool, **selection: Any) -> None:
     """Print the install command that adds a host to a certificate.
 
     The command contains an enrollment token, which works once. The server must have generated the certificate's key.
-    A host that already has an agent keeps its other certificates.
+    A host that already has an agent keeps its other certificates. For a target without an install command, such as a
+    laptop or an ACME client, the steps are printed instead.
     """
     client = session.admin_client
     reference = find_certificate(client, **selection)
-    enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=reference.body).json()
+    if target is None and can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json):
+        target = ask_for_target(client)
+    body = reference.body
+    place = "the host"
+    if target is not None:
+        setup = client.get("/targets/setup", {"owner": reference.owner, **body, "target": target})
+        if setup["obstacle"]:
+            raise CliError(setup["obstacle"])
+        has_install_command = setup["target"]["has_install_command"]
+        if unattended and not has_install_command:
+            raise InvalidInput(
+                f"the target '{target}' has no install command", "Leave out --unattended to see the steps."
+            )
+        print_target_notes(setup["target"])
+        if not has_install_command:
+            session.print_details(setup, print_guides)
+            return
+        body = {**body, "target": target}
+        if setup["target"]["group"] == "remote":
+            place = "a nearby Linux host"
+    enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     for warning in enrollment.get("warnings", ()):  # an older server does not send the field
         print_note(warning, "yellow")
-    print_note(f"Run this command on the host. It works once, until {format_time(enrollment['expires_at'])}:")
+    print_note(f"Run this command on {place}. It works once, until {format_time(enrollment['expires_at'])}:")
     session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
+
+
+@group.command("targets", examples="acme-manager host targets\nacme-manager host targets synology")
+@search_argument
+@click.pass_obj
+def list_targets(session: Session, words: tuple[str, ...]) -> None:
+    """List what can use a certificate, for `host add --target`."""
+    targets = session.admin_client.get("/targets", {"q": " ".join(words)})
+    session.print_list(
+        targets, TARGET_COLUMNS, empty="No target matches. For other systems, use the target files or ssh."
+    )
 
 
 @group.command("install-commands", examples="acme-manager host install-commands")

@@ -1,23 +1,24 @@
-"""Setup instructions for ACME clients. The instructions are in client_guides.toml."""
+"""Setup instructions for ACME clients. The instructions are in the catalogue, in targets/acme.toml."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
 from functools import cache
-from importlib.resources import files
 
 import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.service_snippets import SetupStep
+from acme_manager.domain.targets.catalogue import load_targets
+from acme_manager.domain.targets.model import Target, TargetGroup
 
 _EXAMPLE_NAME = "www.example.com"
 _CRON_DIRECTORY = "/etc/cron.d/"  # in these files, an unescaped % ends the command
 _PLACEHOLDER = re.compile(rf"{re.escape(_EXAMPLE_NAME)}|\b(?:DIRECTORY|HMAC_KEY|KID)\b")
 
 
-class AcmeClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AcmeClientGuide(msgspec.Struct, frozen=True, kw_only=True):
     """The steps with which an ACME client gets a certificate from this server, and a closing note."""
 
     name: str
@@ -38,16 +39,15 @@ class AcmeClientGuide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         return replace(self, steps=tuple(steps))
 
 
-class _ClientGuidesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    clients: Sequence[AcmeClientGuide]
-
-
 @cache
 def load_acme_client_guides() -> Sequence[AcmeClientGuide]:
     """Return the guides of all clients, the most widely used first."""
-    content = files(__package__).joinpath("client_guides.toml").read_bytes()
-    guides = msgspec.toml.decode(content, type=_ClientGuidesFile).clients
-    return tuple(replace(guide, steps=tuple(map(_without_final_newline, guide.steps))) for guide in guides)
+    return tuple(_build_guide(target) for target in load_targets(TargetGroup.ACME) if target.steps)
+
+
+def _build_guide(target: Target) -> AcmeClientGuide:
+    note = target.note if target.tested == "yes" else f"Not tested with {target.name}. {target.note}".rstrip()
+    return AcmeClientGuide(name=target.name, steps=tuple(map(_without_final_newline, target.steps)), note=note)
 
 
 def _without_final_newline(step: SetupStep) -> SetupStep:

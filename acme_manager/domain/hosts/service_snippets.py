@@ -16,7 +16,6 @@ CLIENT_CERT_FILE = "/etc/acme-manager/client.crt"
 CLIENT_KEY_FILE = "/etc/acme-manager/client.key"
 """Where instructions expect a host's client certificate, if the server requires one."""
 UPGRADE_SCRIPT_PATH = "/install/agent/upgrade"
-_KEYSTORE_PASSWORD = "changeit"  # noqa: S105 Java's own; the file's mode protects it
 
 
 class WebServerSnippet(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,22 +65,6 @@ CADDY = WebServerSnippet(
     more={"formats": ["fullchain"], "owner": "caddy"},
     common={"certificate_dir_perm": "0711"},
 )
-TOMCAT = WebServerSnippet(
-    name="Java, Tomcat",
-    where="/etc/tomcat10/server.xml",
-    lines=f"""\
-<Connector port="8443" protocol="org.apache.coyote.http11.Http11NioProtocol" SSLEnabled="true">
-  <SSLHostConfig>
-    <Certificate certificateKeystoreFile="{{0}}"
-      certificateKeystoreType="PKCS12" certificateKeystorePassword="{_KEYSTORE_PASSWORD}"/>
-  </SSLHostConfig>
-</Connector>""",
-    files=(".p12",),
-    service="tomcat10",
-    more={"formats": ["pkcs12"], "format_password": _KEYSTORE_PASSWORD, "owner": "tomcat"},
-    common={"certificate_dir_perm": "0711"},
-    note="Other Java applications can use the same PKCS#12 file as their keystore.",
-)
 
 
 def build_agent_config_entry(certificate: Certificate) -> dict[str, Any]:
@@ -110,7 +93,7 @@ def list_certificate_file_paths(
     return [f"{folder}{get_entry_file_stem(entry)}{extension}" for extension in server.files]
 
 
-class SetupStep(msgspec.Struct, frozen=True):
+class SetupStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One step of setup instructions: lines for a shell, or for the place in `where`, which is usually a file."""
 
     text: str

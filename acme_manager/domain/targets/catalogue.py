@@ -9,10 +9,14 @@ from importlib.resources import files
 
 import msgspec
 
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.suggestions import suggest_name
 from acme_manager.domain.targets.model import Target, TargetGroup
 
 DEFAULT_TARGET_ID = "web-server"
 TARGET_FLAG = "target"
+_MAX_SUGGESTIONS = 4
+_MAX_ID_CHARACTERS = 64
 
 
 def parse_targets(content: str, group: TargetGroup) -> Sequence[Target]:
@@ -34,3 +38,21 @@ def load_targets(*groups: TargetGroup) -> Sequence[Target]:
 def find_target(target_id: str) -> Target | None:
     """Return the target with this ID, or None."""
     return next((target for target in load_targets() if target.id == target_id), None)
+
+
+def search_targets(text: str) -> Sequence[Target]:
+    """Return the targets that match all words of a text."""
+    words = set(text.casefold().split())
+    return [target for target in load_targets() if all(word in target.search_text for word in words)]
+
+
+def require_target(target_id: str) -> Target:
+    """Return the target with this ID, or the default target for an empty ID. Raises InvalidRequest."""
+    target = find_target(target_id or DEFAULT_TARGET_ID)
+    if target:
+        return target
+    typed_id = target_id[:_MAX_ID_CHARACTERS]
+    suggestion = " or ".join(match.id for match in search_targets(typed_id)[:_MAX_SUGGESTIONS])
+    suggestion = suggestion or suggest_name(typed_id, (known.id for known in load_targets()))
+    advice = f"use {suggestion}, or list all targets" if suggestion else "list the targets"
+    raise InvalidRequest(f"there is no target '{typed_id}': {advice} with `acme-manager host targets`", "target")

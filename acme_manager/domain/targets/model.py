@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
 from acme_manager.domain.hosts.service_snippets import SetupStep
-from acme_manager.domain.targets.labels import Labelled
 
 ACMESH_PROGRAM = "acmesh"
 ACMESH_HOOK_VARIABLE = "ACMESH_HOOK"
 _PLACEHOLDER = re.compile(r"(?<!\$)\{([a-z][a-z0-9_-]*)\}")
 _Identifier = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9-]*\Z")]
+TestedLabel = Literal["yes", "mock", "no"]  # tested with the real product, with a simulation, or not at all
 
 
 class TargetGroup(StrEnum):
@@ -43,13 +43,24 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return f"{self.name}-file" if self.secret else self.name
 
 
-class Target(Labelled, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Guide(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The steps of a manual task. `only_if` restricts the guide to some certificates."""
+
+    name: str
+    note: str = ""
+    steps: tuple[SetupStep, ...] = ()
+    only_if: Literal["always", "key-on-server", "key-on-host", "private-ca"] = "always"
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Something that uses a certificate. `hook`, `check`, `steps` and the values of `env` are templates."""
 
     id: _Identifier
     group: TargetGroup
     name: str
     summary: str = ""
+    tested: TestedLabel = "no"
+    tested_by: str = ""  # the test or release check behind the label, as `path::function`
     search_terms: tuple[str, ...] = ()  # in addition to the ID and the name
     questions: tuple[Question, ...] = ()
     formats: tuple[str, ...] = ()  # as in the agent's configuration
@@ -70,8 +81,20 @@ class Target(Labelled, frozen=True, kw_only=True, forbid_unknown_fields=True):
     slot_variables: tuple[str, ...] = ()
     scope_variables: tuple[str, ...] = ()
 
-    # For the group `acme`: the name of the guide in client_guides.toml.
-    acme_client: str = ""
+    # For the group `download`.
+    guides: tuple[Guide, ...] = ()
+    token_kind: Literal["", "api", "agent"] = ""  # of the token that the guides need
+    offers_downloads: bool = False  # the web UI links to the certificate's files
+
+    @property
+    def has_install_command(self) -> bool:
+        """Whether the agent's setup installs the certificate."""
+        return self.group in {TargetGroup.LOCAL, TargetGroup.REMOTE}
+
+    @property
+    def search_text(self) -> str:
+        """The text in which a search looks for its words."""
+        return " ".join((self.id, self.name, self.summary, *self.search_terms)).casefold()
 
     def accepts_key_type(self, key_type: str) -> bool:
         """Return True if the target can use a key of a type such as `ec256`."""

@@ -32,6 +32,7 @@ TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this s
 
 
 _PIPE_TO_SHELL = " | sudo sh"
+_SCRIPT_ARGUMENTS = " -s --"
 _SUDO_UNLESS_ROOT = "$(test $(id -u) = 0 || echo sudo)"  # a minimal system has no sudo
 
 
@@ -112,9 +113,10 @@ def require_https_endpoint() -> ServerEndpoint:
     return endpoint
 
 
-def build_install_command(code: InvitationCode) -> str:
+def build_install_command(code: InvitationCode, setup_flags: Sequence[str]) -> str:
     """Return the command that sets up a host with an enrollment token. Raises InvalidRequest without TLS."""
-    return _build_curl_command(f"/install/{code.text}")
+    command = _build_curl_command(f"/install/{code.text}")
+    return f"{command}{_SCRIPT_ARGUMENTS} {shlex.join(setup_flags)}" if setup_flags else command
 
 
 def build_upgrade_command() -> str:
@@ -127,8 +129,9 @@ def make_command_unattended(command: str) -> str:
 
     A shell that gets no script would succeed.
     """
-    download = f"{command.removesuffix(_PIPE_TO_SHELL)} --retry 9 --retry-connrefused"
-    return f"({download} || echo exit 1) | {_SUDO_UNLESS_ROOT} sh -s -- -yes"
+    curl_command, _, shell_arguments = command.rpartition(_PIPE_TO_SHELL)
+    download = f"{curl_command} --retry 9 --retry-connrefused"
+    return f"({download} || echo exit 1) | {_SUDO_UNLESS_ROOT} sh{shell_arguments or _SCRIPT_ARGUMENTS} -yes"
 
 
 def _build_curl_command(path: str) -> str:

@@ -9,6 +9,8 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.domain.certificates.titles import build_page_url
+from acme_manager.domain.targets.catalogue import load_targets
+from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.search.results import SearchCandidates, SearchHit, SearchHitGroup, SearchKind
 from acme_manager.server.actions.search.search import search_everything
@@ -20,6 +22,7 @@ from acme_manager.server.web.rendering.page import CommonPageQuery, render_page_
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 
 _MAX_HITS_PER_KIND = 8
+_TARGETS_MANUAL_PAGE = "manual/deployment/targets.html"
 
 
 class _Section(msgspec.Struct, frozen=True):
@@ -62,7 +65,11 @@ async def show_search_results() -> Response:
     viewer = await get_current_viewer()
     query = parse_query(CommonPageQuery).q.strip()
     outcome = await search_everything(
-        viewer, query, limit=_MAX_HITS_PER_KIND, pages=_list_pages(viewer), correct_typos=True
+        viewer,
+        query,
+        limit=_MAX_HITS_PER_KIND,
+        pages=[*_list_pages(viewer), *_list_targets(viewer)],
+        correct_typos=True,
     )
     data: dict[str, Any] = {
         "meant": outcome.corrected_query,
@@ -87,3 +94,14 @@ def _list_pages(viewer: Viewer) -> SearchCandidates:
     return [
         (f"{page.title} {page.keywords}".casefold(), SearchHit(title=page.title, link=page.address)) for page in pages
     ]
+
+
+def _list_targets(viewer: Viewer) -> SearchCandidates:
+    """Return the setup page of each target, or the manual for a viewer who can't add hosts."""
+    candidates = []
+    for target in load_targets():
+        prefix = "ACME client" if target.group is TargetGroup.ACME else "Install"
+        link = build_page_url("host-add", target=target.id) if viewer.can_manage_tokens() else _TARGETS_MANUAL_PAGE
+        hit = SearchHit(title=f"{prefix}: {target.name}", detail=target.summary, link=link)
+        candidates.append((target.search_text, hit))
+    return candidates

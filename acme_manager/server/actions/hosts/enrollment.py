@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.common.build import format_install_command
-from acme_manager.common.errors import NotFound, RateLimited
+from acme_manager.common.errors import InvalidRequest, NotFound, RateLimited
 from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.invitation_code import InvitationCode
@@ -23,6 +23,9 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
 )
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
+from acme_manager.domain.targets.instructions import explain_key_mismatch
+from acme_manager.domain.targets.model import Target
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.endpoint import build_install_command, current_server_endpoint
@@ -64,8 +67,10 @@ class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
     expires: datetime
 
 
-async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> Enrollment:
+async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, target: Target) -> Enrollment:
     """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
+
+    The target is only a flag of the command: the server neither stores the target nor sends it to an agent.
 
     Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, RateLimited.
     """
@@ -76,9 +81,22 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     current_services().certificates.authorization.authorize_certificate(
         viewer.get_acting_token(certificate.owner), certificate
     )
+    _validate_target(target, certificate)
     creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
     code, expires = await current_services().hosts.enrollment.create_enrollment_code(certificate, creator)
-    return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+    # The default needs no flag, so its command also works with the agents of earlier releases.
+    flags = [] if target.id == DEFAULT_TARGET_ID else [f"-{TARGET_FLAG}={target.id}"]
+    return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
+
+
+def _validate_target(target: Target, certificate: Certificate) -> None:
+    if not target.has_install_command:
+        raise InvalidRequest(
+            f"the target '{target.id}' has no install command: get its steps from GET /api/v1/targets/setup", "target"
+        )
+    key_mismatch = explain_key_mismatch(target, certificate)
+    if key_mismatch:
+        raise InvalidRequest(key_mismatch, "target")
 
 
 def list_install_command_warnings() -> list[str]:

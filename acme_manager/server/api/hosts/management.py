@@ -15,7 +15,8 @@ from acme_manager.common.errors import NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
-from acme_manager.domain.request_bodies import RenewParams
+from acme_manager.domain.request_bodies import EnrollmentParams
+from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
@@ -351,7 +352,7 @@ async def show_agent_upgrade() -> Response:
 @with_audit_action("host.invite")
 @describe_route(
     {201: EnrollmentResponse},
-    body=RenewParams,
+    body=EnrollmentParams,
     query=OwnerQuery,
     security=API_KEY_SCHEME,
     problems=(*WRITE_PROBLEMS, 403, 404),
@@ -363,8 +364,9 @@ async def create_enrollment_token() -> Response:
     private key, which the host receives. The command contains the address at which you have reached this server.
     """
     viewer = Viewer.from_api_key(require_api_key())
-    params = await read_json_body(RenewParams, strict=True)
-    enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)))
+    params = await read_json_body(EnrollmentParams, strict=True)
+    target = require_target(params.target)
+    enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)), target)
     body = EnrollmentResponse(
         id=enrollment.code.host_id,
         certificate=build_certificate_reference(enrollment.certificate),

@@ -20,6 +20,7 @@ from acme_manager.domain.access.token import (
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
+from acme_manager.domain.targets.model import Guide
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
@@ -33,8 +34,7 @@ from acme_manager.server.web.access.token_coverage import (
     TokenCoverage,
     compute_token_coverage,
 )
-from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
-from acme_manager.server.web.hosts.guides import SetupGuide, build_installation_guides
+from acme_manager.server.web.hosts.target_choice import build_guides_with_token
 from acme_manager.server.web.rendering.forms import Form
 from acme_manager.server.web.rendering.page import render_page
 
@@ -130,14 +130,12 @@ async def preview_coverage(params: TokenParams, token: Token | None, chosen: Seq
 async def render_new_secret_page(
     viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None, *, is_for_agent: bool = False
 ) -> Response:
-    """Show a new secret. An agent's secret rotates, so agents and scripts each get only their own guides."""
+    """Show a new secret, and how to install the certificate with it."""
     is_for_agent = is_for_agent or token.machine == MachineKind.AGENT
     endpoint = current_server_endpoint()
-    setup_guides: Sequence[SetupGuide] = ()
+    setup_guides: Sequence[Guide] = ()
     if certificate is not None and not token.is_view_only and token.granted_access.covers(certificate):
-        setup_guides = build_installation_guides(
-            certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
-        )
+        setup_guides = await build_guides_with_token(certificate, bearer, is_for_agent=is_for_agent)
     return await render_page(
         "tokens/new_secret.html",
         viewer,
@@ -145,7 +143,7 @@ async def render_new_secret_page(
         bearer=bearer,
         coverage=await compute_token_coverage(token.granted_access),
         certificate=certificate,
-        guides=[guide for guide in setup_guides if guide.is_client_usage or guide.uses_agent == is_for_agent],
+        guides=setup_guides,
         is_for_agent=is_for_agent,
         endpoint=endpoint,
     )

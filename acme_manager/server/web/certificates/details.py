@@ -35,6 +35,7 @@ from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.orders.http_challenge import describe_challenge
+from acme_manager.domain.targets.instructions import is_installable
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.domain.versions.check import EXPIRED_VERSION_WARNING
 from acme_manager.server.actions.access.approvals import list_visible_queued_requests
@@ -84,7 +85,7 @@ from acme_manager.server.web.certificates.offered_actions import (
 )
 from acme_manager.server.web.certificates.order_history import format_attempt_for_template
 from acme_manager.server.web.hosts.client_certificates import is_client_only_chain
-from acme_manager.server.web.hosts.guides import build_installation_guides
+from acme_manager.server.web.hosts.target_choice import build_target_choice
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.impact_confirmation import ImpactNotConfirmed, require_confirmed_impact
 from acme_manager.server.web.rendering.page import (
@@ -108,6 +109,7 @@ class CertificatePageQuery(CertificateLookupQuery, frozen=True, kw_only=True):
 
     tab: str = ""
     usage: str = ""
+    target: str = ""
     part: str = ""
 
 
@@ -264,8 +266,15 @@ async def _build_actions_context(
     cause_action = find_cause_action(viewer, fix)
     step = find_first_permitted_step(fix, permitted, can_fix_cause=cause_action is not None)
     endpoint = current_server_endpoint()
-    guides = build_installation_guides(record, endpoint, client_only=is_for_clients) if permitted.download else ()
-    default_action = "install" if guides and awaits_installation(entry) else ""
+    installation = None
+    if permitted.download and is_installable(record):
+        installation = build_target_choice(
+            record,
+            parse_query(CertificatePageQuery).target,
+            may_enroll=permitted.add_host,
+            is_for_clients=is_for_clients,
+        )
+    default_action = "install" if installation and awaits_installation(entry) else ""
     usage = CertificatePurpose.CLIENT if prefers_client else ""
     other_usage = "" if prefers_client else CertificatePurpose.CLIENT
     other_purpose_link = build_certificate_page_url(record, tab="installation", usage=other_usage)
@@ -278,9 +287,9 @@ async def _build_actions_context(
         "version_warnings": [warning for warning in stored.warnings if warning != EXPIRED_VERSION_WARNING],
         "primary_action": step.name.lower() if step else default_action,
         "is_ordering": is_ordering,
-        "tab": _get_selected_tab(has_guides=bool(guides)),
+        "tab": _get_selected_tab(has_installation=bool(installation)),
         "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},
-        "guides": guides,
+        "installation": installation,
         "sharing_advice": explain_unshareable(record),
         "endpoint": endpoint,
         "is_client_only": is_client_only,
@@ -290,10 +299,10 @@ async def _build_actions_context(
     }
 
 
-def _get_selected_tab(*, has_guides: bool) -> str:
+def _get_selected_tab(*, has_installation: bool) -> str:
     """Return the tab that the URL asks for. An `offset` selects a page of hosts, also without a `tab`."""
     tab = parse_query(CertificatePageQuery).tab or ("deployments" if "offset" in dict(list_sent_parameters()) else "")
-    is_available = tab in _TABS and (has_guides or tab != "installation")
+    is_available = tab in _TABS and (has_installation or tab != "installation")
     return tab if is_available else "overview"
 
 

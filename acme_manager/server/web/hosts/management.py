@@ -24,13 +24,20 @@ from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.titles import format_certificate_title, reveal_hidden_whitespace
+from acme_manager.domain.certificates.titles import (
+    build_certificate_page_url,
+    format_certificate_title,
+    reveal_hidden_whitespace,
+)
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     build_agent_config_entry,
     get_entry_file_stem,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.targets.catalogue import require_target
+from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch
+from acme_manager.domain.targets.model import Target, TargetGroup
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import (
@@ -61,6 +68,7 @@ from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.web.access.viewer import get_current_viewer, reauthenticate_viewer
 from acme_manager.server.web.hosts.rows import build_host_row, can_submit_host_forms
+from acme_manager.server.web.hosts.target_choice import list_target_sections
 from acme_manager.server.web.rendering.features import get_features_in_use
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page, read_authenticated_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page, render_page_or_json, wants_json
@@ -92,6 +100,7 @@ class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of `/ui/host-add`."""
 
     certificate: str = ""
+    target: str = ""
     enrollment_id: str = msgspec.field(default="", name="line")
 
 
@@ -255,27 +264,39 @@ _MAX_CERTIFICATE_CHOICES = 500
 async def show_add_host_page() -> Response:
     """Offer the certificates that a host can get, or show the hosts of the selected certificate."""
     viewer = await get_current_viewer()
-    key = parse_query(AddHostPageQuery).certificate
+    query = parse_query(AddHostPageQuery)
     if not viewer.auditor:
         viewer.require_token_manager(viewer.owner)
-    return await _render_add_host_page(
-        viewer,
-        _find_visible_certificate(viewer, key) if key else None,
-        enrollment_id=parse_query(AddHostPageQuery).enrollment_id,
-    )
+    target = require_target(query.target)
+    if target.group is TargetGroup.ACME:  # needs no existing certificate
+        return await render_page("hosts/acme_target.html", viewer, target=target, guides=build_acme_guides(target))
+    certificate = _find_visible_certificate(viewer, query.certificate) if query.certificate else None
+    return await _render_add_host_page(viewer, certificate, target, enrollment_id=query.enrollment_id)
 
 
 @routes.post("/host-add")
 @with_audit_action("host.invite")
 async def submit_generate_install_command() -> Response:
-    """Create an enrollment token, and show the install command once."""
+    """Create an enrollment token, and show the install command once. Without a command, show the target's setup."""
     _, form = await read_authenticated_form()
     viewer = await reauthenticate_viewer()
     viewer.require_token_manager(viewer.owner)
     form.reject_private_keys()
-    enrollment = await create_enrollment(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    target = require_target(form["target"])
+    certificate_key = form.sent.get("certificate", "")
+    if target.key_types or not target.has_install_command:
+        certificate = _find_visible_certificate(viewer, certificate_key)
+        if not target.has_install_command or explain_key_mismatch(target, certificate):
+            current_request().audit_action = None  # no token is created
+            return redirect_to(build_certificate_page_url(certificate, tab="installation", target=target.id))
+    enrollment = await create_enrollment(viewer, CertificateId.from_key(certificate_key), target)
     return await _render_add_host_page(
-        viewer, enrollment.certificate, enrollment.command, enrollment.expires, enrollment_id=enrollment.code.host_id
+        viewer,
+        enrollment.certificate,
+        target,
+        enrollment.command,
+        enrollment.expires,
+        enrollment_id=enrollment.code.host_id,
     )
 
 
@@ -303,6 +324,7 @@ def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
 async def _render_add_host_page(
     viewer: Viewer,
     certificate: Certificate | None,
+    target: Target,
     command: str = "",
     expires: datetime | None = None,
     *,
@@ -328,6 +350,11 @@ async def _render_add_host_page(
         certificate=certificate,
         certificate_options=sorted(options, key=itemgetter(1)),
         has_more_certificates=len(installable) == _MAX_CERTIFICATE_CHOICES,
+        target=target,
+        target_options=[
+            (section.heading, [(choice.id, choice.name) for choice in section.targets])
+            for section in list_target_sections()
+        ],
         command=command,
         unattended_command=make_command_unattended(command),
         key_file_pattern=key_file_pattern,

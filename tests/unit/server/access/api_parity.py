@@ -58,7 +58,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /host": ["GET /hosts/{owner}/{name}"],
     "POST /hosts-dismiss": ["DELETE /hosts/{owner}/{name}", "POST /hosts/dismiss-offline"],
     "POST /hosts-redeliver": ["POST /hosts/{owner}/{name}/redeploy"],
-    "GET /host-add": ["GET /enrollments/progress"],
+    "GET /host-add": ["GET /enrollments/progress", "GET /targets", "GET /targets/setup"],
     "POST /host-add": ["POST /enrollments"],
     "GET /install-commands": ["GET /enrollments"],
     "POST /install-command-cancel": ["DELETE /enrollments/{id}"],

@@ -307,6 +307,8 @@ HOST_API = (
         given=harness.given_install_code,
     ),
     Route("GET /api/v1/enrollments/progress", OVERSEERS, query=OF_SHOP, shows=HOST),
+    Route("GET /api/v1/targets", OVERSEERS),
+    Route("GET /api/v1/targets/setup", OVERSEERS, query=OF_SHOP),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),
     Route("GET /install/<code>", EVERYBODY, path="/install/{code}", given=harness.given_install_code),
     Route("GET /install/packages/<path:name>", EVERYBODY, path="/install/packages/agent.deb"),
