@@ -40,8 +40,6 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.session import OidcOwner
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits
-from acme_manager.domain.targets.catalogue import load_targets
-from acme_manager.domain.targets.model import Target, TargetGroup, list_placeholders
 from acme_manager.server.dns.lego_providers import load_lego_providers
 from acme_manager.server.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
 from acme_manager.server.dns.registry import DnsProviderRegistry
@@ -51,7 +49,7 @@ from acme_manager.server.dns.sources.lego import LegoProviderSource
 from acme_manager.server.dns.sources.lexicon import LexiconProviderSource, load_lexicon_providers
 from acme_manager.server.dns.sources.shipped import ShippedPluginSource
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
-from scripts.generators import acme_client_table, ansible_tables, architecture, storage_tables
+from scripts.generators import acme_client_table, ansible_tables, architecture, storage_tables, target_tables
 from scripts.support.markdown_pages import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
@@ -193,47 +191,6 @@ def _format_provider_label(provider: DnsProviderInfo) -> str:
     return provider.name if same else f"{provider.name} ({escape_cell(provider.summary)})"
 
 
-def _build_destination_program_rows(_present: Rows) -> Rows:
-    """Return the devices that have a destination program of their own."""
-    rows = [
-        [
-            device.name,
-            device.tested,
-            f"[`{device.program}`](../reference/destination-programs.md#{device.program})",
-            device.limitations,
-        ]
-        for device in load_targets(TargetGroup.REMOTE)
-        if not device.acmesh_hook
-    ]
-    return [["Device", "Tested", "`program`", "Limits"], *rows]
-
-
-def _build_deploy_hook_rows(_present: Rows) -> Rows:
-    """Return the devices that a deploy hook of acme.sh delivers to."""
-    rows = [
-        [
-            device.name,
-            device.tested,
-            f"`{device.acmesh_hook}`",
-            _format_device_variables(device),
-            _format_device_limits(device),
-        ]
-        for device in load_targets(TargetGroup.REMOTE)
-        if device.acmesh_hook
-    ]
-    return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
-
-
-def _format_device_limits(device: Target) -> str:
-    return ", ".join(filter(None, (device.limitations, "RSA keys" if device.key_types else "")))
-
-
-def _format_device_variables(device: Target) -> str:
-    """Return the required and the commonly used variables; those with a suggested value come last."""
-    variables = [name if list_placeholders(value) else f"{name}: {value}" for name, value in device.env.items()]
-    return ", ".join(f"`{variable}`" for variable in variables)
-
-
 SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
     "docs/reference/server-configuration.md": {
         "`common`": CommonConfig,
@@ -274,16 +231,13 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "Other providers": _build_other_provider_rows,
         "Default TTLs": _build_default_ttl_rows,
     },
-    "docs/deployment/devices.md": {
-        "Devices with a destination program": _build_destination_program_rows,
-        "Devices with an acme.sh deploy hook": _build_deploy_hook_rows,
-    },
     "docs/reference/api-errors.md": {"Error types": _build_error_rows},
     "docs/reference/audit-events.md": {"Events": _build_audit_event_rows},
     **acme_client_table.TABLES,
     **ansible_tables.TABLES,
     **architecture.TABLES,
     **storage_tables.TABLES,
+    **target_tables.TABLES,
 }
 """By page, and by the heading above the table."""
 

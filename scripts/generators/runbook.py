@@ -1,6 +1,6 @@
 """Generates the alert runbooks, the Prometheus alert rules and the page about ACME clients.
 
-`python -m scripts.generators.runbook` writes them. The sources are runbook.toml and client_guides.toml below
+`python -m scripts.generators.runbook` writes them. The sources are runbook.toml and targets/acme.toml below
 acme_manager/domain, and alert_rules.toml and introductions/ in this directory.
 """
 

@@ -163,8 +163,8 @@ def test_snippets_use_browser_url_if_proxy_hides_it(admin: BrowserUser, stage: S
         route.fulfill(response=response, body=text)
 
     admin.page.route("**/ui/certificate?*", hide)
-    admin.go(f"certificate?{urlencode(SHOP)}&tab=installation")
-    lines = admin.page.get_by_label("nginx, step 3")
+    admin.go(f"certificate?{urlencode(SHOP)}&tab=installation&target=manual-agent")
+    lines = admin.page.get_by_label("Configure the agent, step 3")
     expect(lines).to_contain_text(f"ACME_MANAGER_URL={admin.url}/api/v1")
 
 

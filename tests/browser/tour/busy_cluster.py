@@ -75,7 +75,7 @@ def _certificate_scenes(admin: BrowserUser) -> Iterator[Scene]:
     yield Scene("certificate", admin, f"certificate?{_SHOP}", expand)
     yield Scene("certificate-menu", admin, f"certificate?{_SHOP}", click("#more-menu summary"))
     yield Scene("certificate-download", admin, f"certificate?{_SHOP}", click("#download-menu summary"))
-    yield Scene("certificate-guide", admin, f"certificate?{_SHOP}&tab=installation", click("#install-1 summary"))
+    yield Scene("certificate-guide", admin, f"certificate?{_SHOP}&tab=installation&target=laptop")
     for tab in ("deployments", "history", "installation"):
         yield Scene(f"certificate-{tab}", admin, f"certificate?{_SHOP}&tab={tab}")
     for name, query in {
@@ -131,6 +131,7 @@ def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("hosts-no-match", admin, "hosts?q=zzzz")
     yield Scene("host", admin, f"host?{_HOST}")
     yield Scene("host-add", admin, "host-add")
+    yield Scene("host-acme-target", admin, "host-add?target=simple-acme")
     install = f"host-add?certificate={'/'.join(SHOP.values())}"
     yield Scene("host-install-command", admin, install, submit("Get the install command"))
     yield Scene("install-commands", admin, "install-commands")

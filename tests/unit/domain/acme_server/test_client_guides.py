@@ -19,7 +19,7 @@ def test_guide_has_steps_with_locations_and_a_final_note() -> None:
     assert (in_shell.where, in_file.where) == ("", "/etc/haproxy/haproxy.cfg")
     assert in_shell.text.startswith("printf %s KID >")
     assert in_file.text.endswith("crt /etc/haproxy/www.example.com.pem")
-    assert client.note.startswith("Tested with HAProxy")
+    assert client.note.startswith("Not tested with HAProxy")
 
 
 def test_only_placeholders_are_replaced() -> None:

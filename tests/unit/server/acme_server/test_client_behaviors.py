@@ -47,7 +47,7 @@ def change_issuer(server: AcmeTestServer, **changes: Any) -> None:
 def test_every_open_source_client_in_the_manual_has_a_behavior() -> None:
     names = tuple(name for behavior in BEHAVIORS for name in (behavior.name, *behavior.used_by))
     missing = [guide.name for guide in load_acme_client_guides() if not guide.name.startswith(names)]
-    assert missing == ["FortiGate", "FortiWeb"]
+    assert missing == ["FortiGate", "FortiWeb", "Varnish Controller"]
 
 
 def test_clients_are_identified_by_their_user_agent() -> None:

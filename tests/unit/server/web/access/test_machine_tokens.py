@@ -57,7 +57,9 @@ async def test_installation_tab_gives_a_rotating_secret_to_no_script():
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
-        tab = await admin.get("certificate?owner=alice&issuer=test&domain=example.com&tab=installation")
+        tab = await admin.get(
+            "certificate?owner=alice&issuer=test&domain=example.com&tab=installation&target=manual-agent"
+        )
         page = await admin.submit(await admin.open_confirmation(tab, "agent-token-create"))
         assert token_of(api, page).installs == ("test/example.com",)
         assert secret_of(page) in page.id("install").text

@@ -192,7 +192,8 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert "new agent installed, fetching the certificate" in arrivals
         assert "old outdated, fetching" in arrivals
         details = await admin.get("certificate?owner=alice&issuer=test&domain=example.com")
-        assert "/install/" in (await admin.submit(details.form("host-add"))).id("install-command").text
+        tab = await admin.get(next(link["href"] for link in details.root.all("a") if link.text == "Add a host"))
+        assert "/install/" in (await admin.submit(tab.form("host-add"))).id("install-command").text
         clock.at += timedelta(days=3)
         arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
         assert "good last seen 3 days ago: installed · serving on :443 If the status" in arrivals
@@ -227,14 +228,14 @@ async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> N
             Certificate(owner="alice", issuer="test", domain="b.test", acme_account="a")
         )
         admin = await administrator(api)
-        options = (await admin.get("host-add")).root.all("option")
+        options = (await admin.get("host-add")).id("in-certificate").all("option")
         assert [option["value"] for option in options] == [KEY]
         for number in range(500):
             api.harness.state.publish_certificate(
                 Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test")
             )
         page = await admin.get("host-add")
-        names = [option.text for option in page.root.all("option")]
+        names = [option.text for option in page.id("in-certificate").all("option")]
         assert names == sorted(names)
         assert "This list is incomplete" in page.text
         for page in (PAGE, "host-add"):

@@ -1,4 +1,4 @@
-"""Installation guides: the snippets work unchanged, whatever the certificate's name is."""
+"""The tab Installation answers for each target, and its snippets work whatever the certificate's name is."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import shlex
 from typing import Any
 
 import pytest
-import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.config.load import load_agent_config
@@ -19,11 +18,12 @@ from acme_manager.domain.certificates.certificate import (
     encode_quoted_text,
 )
 from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
+from acme_manager.domain.targets.catalogue import load_targets, require_target
+from acme_manager.domain.targets.instructions import GuideContext, build_guides, is_installable
+from acme_manager.domain.targets.model import Guide
 from acme_manager.server.http_server.endpoint import ServerEndpoint
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
-from acme_manager.server.web.hosts.guides import SetupGuide, build_installation_guides
-from tests.support.program import find_program
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -37,12 +37,17 @@ ODD = Certificate(owner="web", issuer="le", domain="example.com", name="no: 'a' 
 PIN = "sha256//5FLH+cLeZ36j+La8Gu0zaHLX3t1hgj3Lu/g8Jz2L4j4="
 
 
-def guide(certificate: Certificate, name: str) -> SetupGuide:
-    return next(
-        candidate
-        for candidate in build_installation_guides(certificate, ServerEndpoint("https://acme.test", PIN))
-        if candidate.name == name
+def guide(certificate: Certificate, target_id: str, *, mutual_tls: bool = False) -> Guide:
+    endpoint = ServerEndpoint("https://acme.test", PIN, mutual_tls)
+    context = GuideContext(
+        certificate=certificate,
+        server_url=endpoint.url,
+        curl_options=endpoint.curl_options,
+        agent_flags=endpoint.agent_flags,
+        is_from_private_ca=True,
+        token="TOKEN",
     )
+    return build_guides(require_target(target_id), context)[0]
 
 
 def copied(page: Page) -> str:
@@ -53,35 +58,72 @@ def copied(page: Page) -> str:
 
 
 @pytest.mark.parametrize("certificate", [PLAIN, ODD], ids=["plain", "odd"])
-def test_agent_config_is_valid_and_web_server_paths_are_safe(certificate: Certificate, tmp_path: Any) -> None:
-    find_program("systemctl")
-    _, config, settings, commands, lines = guide(certificate, "nginx").steps
+def test_manual_agent_entry_installs_without_pull_only(certificate: Certificate, tmp_path: Any) -> None:
+    _, config, settings, _ = guide(certificate, "manual-agent").steps
     path = tmp_path / "client-config.yml"
     path.write_text(config.text)
-    loaded = load_agent_config(path, {}, pull=True)
+    loaded = load_agent_config(path, {}, pull=False)
     assert not loaded.warnings
-    (entry,) = loaded.config.certificates
-    assert (entry.domain, entry.issuer, entry.name) == (certificate.domain, certificate.issuer, certificate.name)
-    assert (entry.san, entry.key_type) == (certificate.san, certificate.key_type)
-    flags = f"FLAGS=-client.pull-only -client.tls-pinned-key={PIN}"
-    assert shlex.split(settings.text) == ["ACME_MANAGER_URL=https://acme.test/api/v1", flags]
     identity = certificate.name or f"{certificate.issuer}/{certificate.domain}"
-    installed = f"{yaml.safe_load(config.text)['common']['certificate_dir']}{identity}.fullchain.pem"
-    used = lines.text.split("ssl_certificate ")[1].split(";")[0]
-    links = {words[3]: words[2] for line in commands.text.splitlines() if (words := shlex.split(line))[0] == "ln"}
-    assert links.get(used, used) == installed
-    assert not set(used) & set(" '\"$;#{}")
+    assert loaded.config.only_installs(identity)
+    flags = f"FLAGS=-client.tls-pinned-key={PIN}"
+    assert shlex.split(settings.text) == ["ACME_MANAGER_URL=https://acme.test/api/v1", flags]
+    curl_arguments = shlex.split(guide(certificate, "tls-client").steps[1].text)
+    assert f"{AGENT_CERTIFICATE_FOLDER}{identity}.fullchain.pem" in curl_arguments
 
 
 def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_guide() -> None:
     own = replace(PLAIN, quoted_csr=encode_quoted_text("x"))
-    assert [guide.name for guide in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
-        "Windows, IIS",
-        "With curl, for anything else",
-    ]
-    assert "private_key" not in str(build_installation_guides(own, ServerEndpoint("https://acme.test")))
+    assert "certreq -accept" in str(guide(own, "windows-import"))
+    assert "private_key" not in str(guide(own, "script"))
     for others in ({"acme_account": "a"}, {"owner": SERVER_OWNER, "name": API_CERTIFICATE_NAME}):
-        assert not build_installation_guides(replace(PLAIN, **others), ServerEndpoint("https://acme.test"))
+        assert not is_installable(replace(PLAIN, **others))
+
+
+def test_laptop_downloads_the_private_root_from_the_pinned_server() -> None:
+    command = guide(PLAIN, "laptop").steps[0].text
+    assert command.endswith(f"{PIN} -o root.crt https://acme.test/api/v1/issuers/le/root.crt")
+
+
+async def test_tab_answers_for_every_target() -> None:
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
+        admin = await administrator(api)
+        links = [link["href"] for link in (await admin.get(PAGE)).id("install").all("a")]
+        for target in load_targets():
+            assert f"{PAGE}&target={target.id}#target" in links
+            page = await admin.get(f"{PAGE}&target={target.id}")
+            answer = page.id("target")
+            assert target.name in answer.text
+            if not target.accepts_key_type("ec256"):
+                assert f"--key-type {target.key_types[0]}" in answer.text
+                assert not answer.all("form")
+            elif target.has_install_command:
+                assert page.form("host-add").values["target"] == target.id
+            else:
+                assert answer.all("pre") or target.limitations
+
+
+@pytest.mark.parametrize(
+    ("word", "target_id"), [("docker", "container"), ("IIS", "simple-acme"), ("synology", "synology")]
+)
+async def test_search_leads_to_a_target(word: str, target_id: str) -> None:
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params())
+        admin = await administrator(api)
+        link = f"host-add?target={target_id}"
+        assert link in [hit["href"] for hit in (await admin.get(f"find?q={word}")).id("hits").all("a")]
+        assert require_target(target_id).name in (await admin.get(link)).text
+
+
+@pytest.mark.parametrize("target_id", ["laptop", "certbot", "zyxel-gs1900"])
+async def test_add_host_form_leads_to_the_tab_if_there_is_no_command(target_id: str) -> None:
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
+        admin = await administrator(api)
+        page = await admin.submit((await admin.get("host-add")).form("host-add"), target=target_id)
+        assert page.goes_to == f"{PAGE}&target={target_id}"
+        assert not await api.services.hosts.enrollment.commands.list_open_commands()
 
 
 @pytest.mark.usefixtures("full_layout")
@@ -89,7 +131,7 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
-        page = await admin.get(PAGE)
+        page = await admin.get(f"{PAGE}&target=script")
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
         link = next(link for link in page.id("install").all("a") if link.text == "Create an API token")
         form = (await admin.get(link["href"])).form("token-create")
@@ -121,12 +163,9 @@ async def test_no_guide_without_read_permission() -> None:
 
 
 def test_recipes_have_the_client_certificate_if_the_server_requires_one() -> None:
-    recipes = {
-        recipe.name: recipe
-        for recipe in build_installation_guides(PLAIN, ServerEndpoint("https://acme.test", PIN, True))
-    }
-    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=" in recipes["nginx"].steps[2].text
-    assert "--cert /etc/acme-manager/client.crt --key " in recipes["With curl, for anything else"].steps[1].text
+    settings = guide(PLAIN, "manual-agent", mutual_tls=True).steps[2].text
+    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=" in settings
+    assert "--cert /etc/acme-manager/client.crt --key " in guide(PLAIN, "script", mutual_tls=True).steps[1].text
 
 
 async def test_client_certificate_gets_recipes_for_calling_and_an_install_command_without_web_server(
@@ -145,7 +184,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert "curl --cert example.com.fullchain.pem" in recipes
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
-        assert "listen 443" not in recipes
+        assert "Web server" not in page.id("install").text
         code, _ = await api.services.hosts.enrollment.create_enrollment_code(
             certificate, InstallCommandCreator(actor="API key")
         )
@@ -153,8 +192,8 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
 
         leaf = replace(leaf, usages=("server auth", "client auth"))
         admin = await administrator(api)
-        assert "listen 443" in copied(await admin.get(PAGE))
-        assert "listen 443" not in copied(await admin.get(f"{PAGE}&usage=client"))
+        assert "Web server" in (await admin.get(PAGE)).id("install").text
+        assert "Web server" not in (await admin.get(f"{PAGE}&usage=client")).id("install").text
 
 
 async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one() -> None:
