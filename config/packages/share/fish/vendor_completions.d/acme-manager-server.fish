@@ -3,6 +3,7 @@ complete -c acme-manager-server -n __fish_is_first_arg -a invite -d 'Invite othe
 complete -c acme-manager-server -n __fish_is_first_arg -a join -d 'Add this host to a cluster as a new node.'
 complete -c acme-manager-server -n __fish_is_first_arg -a api-key -d 'Rotate an admin API key on all nodes, or create one.'
 complete -c acme-manager-server -n __fish_is_first_arg -a kubernetes-secret -d 'Generate a cluster\'s secrets into a Kubernetes Secret.'
+complete -c acme-manager-server -n __fish_is_first_arg -a backup-schedule -d 'Turn on daily backups, or change their folders and keys.'
 complete -c acme-manager-server -n __fish_is_first_arg -a backup -d 'Write an encrypted backup of all data in storage.'
 complete -c acme-manager-server -n __fish_is_first_arg -a restore -d 'Restore a backup into storage.'
 complete -c acme-manager-server -n __fish_is_first_arg -a storage -d 'Inspect, snapshot or repair embedded storage.'
