@@ -207,7 +207,7 @@ def restore_backup(system: DebianContainer, backup_dir: Path) -> None:
     system.run("sed -i /ring_members/d /etc/acme-manager/config.yml")
     (file,) = (backup_dir / "acme-manager-backup").iterdir()
     commands = _read_documented_commands(
-        _RECOVERY_PAGE, "Restore a lost cluster", {"FILE": f"acme-manager-backup/{file.name}"}
+        _RECOVERY_PAGE, "Restore a backup that contains only data", {"FILE": f"acme-manager-backup/{file.name}"}
     )
     system.run(f"cd /root/kept; {commands}")
 

@@ -199,17 +199,25 @@ SERVER = CliCommand(
         ),
         CliCommand(
             name="restore",
-            summary="Restore a backup into storage.",
-            details="Run it on one host, before you start the server there. -backup.identity-file is required. If "
+            summary="Restore a server, or only its data, from a backup.",
+            details="Run it on one host, before you start the server there. Without a configuration on that host, the "
+            "command asks for the storage secret, and also restores the configuration and the server's identity. If "
             "FILE is a directory, its newest backup is restored, unless the directory has backups of several "
             "clusters; - is standard input. If the restore is interrupted, run it again.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
-            examples=("backup.age -backup.identity-file=backup-key.txt",),
-            flags_class=_DRY_RUN_FLAGS_CLASS,
+            examples=(
+                "backup.age",
+                "backup.age -backup.secret-file=storage.secret -start",
+                "backup.age -backup.identity-file=backup-key.txt",
+            ),
+            flags_class="acme_manager.server.cli.data.storage_flags:RestoreFlags",
             shown_flags=(
                 *_FILE_FLAGS,
+                "backup.secret-file",
+                "backup.test-copy",
+                "start",
                 "backup.identity-file",
                 "backup.passphrase-file",
                 "backup.replace",
@@ -217,6 +225,14 @@ SERVER = CliCommand(
                 "ring.force-new-cluster",
                 "dry-run",
             ),
+            manual_page="operations/backup.md",
+        ),
+        CliCommand(
+            name="backup-key",
+            summary="Print the age private key that is derived from a storage secret.",
+            details="The program age and earlier releases need this key to read a backup that the secret opens.",
+            examples=("-backup.secret-file=/etc/acme-manager/storage.secret",),
+            flags_class="acme_manager.server.cli.data.backup_keys:BackupKeyFlags",
             manual_page="operations/backup.md",
         ),
         _STORAGE_COMMAND,

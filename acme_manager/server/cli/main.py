@@ -35,7 +35,7 @@ from acme_manager.common.util.files import describe_read_error
 from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.server.cli.commands import SERVER
 from acme_manager.server.cli.data.copy_mode import require_isolated_test_copy
-from acme_manager.server.cli.data.storage_flags import DryRunFlags, reject_flags_without_effect
+from acme_manager.server.cli.data.storage_flags import DryRunFlags, RestoreFlags, reject_flags_without_effect
 from acme_manager.server.cli.health import check_server_health
 
 PROGRAM = SERVER.name
@@ -54,10 +54,11 @@ _MODULE_COMMANDS = {
     "api-key": "installation.api_key",
     "backup-schedule": "installation.backup_schedule",
     "kubernetes-secret": "installation.kubernetes_secret",
+    "backup-key": "data.backup_keys",
     "storage": "data.storage",
 }
 """The commands that parse their flags themselves, and their modules below this package."""
-_BACKUP_COMMANDS = frozenset({"backup", "restore"})
+_BACKUP_COMMANDS: Mapping[str, type[Flags]] = {"backup": DryRunFlags, "restore": RestoreFlags}
 _ROLLOVER_FLAG = "account_rollover"
 _ONE_SHOT_HANDLERS = {
     _ROLLOVER_FLAG: ("offline", "roll_over"),
@@ -78,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         subcommands = [subcommand.name for subcommand in invocation.path[2:]]
         module = import_module(f"acme_manager.server.cli.{_MODULE_COMMANDS[command]}")
         return int(module.main([*subcommands, *invocation.words]))
-    flags_class = DryRunFlags if command in _BACKUP_COMMANDS else Flags
+    flags_class = _BACKUP_COMMANDS.get(command, Flags)
     files, words = split_arguments_and_flags(flags_class, invocation.words)
     flags = parse_flags_or_exit(flags_class, PROGRAM, words)
     if flags.version or command == "version":
@@ -94,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     plain_text = should_log_plain_text(flags.log_format, stream)
     logs.configure_logging(flags.log_level, flags.log_format, stream, sentences=plain_text and not is_service)
     try:
-        return _run_server_or_command(flags, command, *files)
+        return _run_server_or_command(flags, *files)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
         return report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
 
@@ -107,17 +108,26 @@ def _raise_open_file_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
 
 
-def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") -> int:
+def _run_backup_command(flags: DryRunFlags, file: str) -> None:
+    from acme_manager.server.cli.data import backup, restore
+
+    if isinstance(flags, RestoreFlags) and not Path(flags.config_path).exists():
+        from acme_manager.server.cli.data.restore_server import restore_server
+
+        trio.run(restore_server, flags, Path(file))
+        return
+    config = load_config(flags.config_path, _load_environment(flags, os.environ), allow_unverified_plugins=True)
+    switch_to_server_user(config)
+    if isinstance(flags, RestoreFlags):
+        trio.run(restore.restore_backup, config, flags, Path(file))
+    else:
+        trio.run(backup.write_backup, config, flags, parse_output_path(file))
+
+
+def _run_server_or_command(flags: Flags, backup_file: str = "") -> int:
     # Each branch imports what it needs: checking a file should not have to load the whole server.
     if isinstance(flags, DryRunFlags):
-        from acme_manager.server.cli.data import backup, restore
-
-        config = load_config(flags.config_path, _load_environment(flags, os.environ), allow_unverified_plugins=True)
-        switch_to_server_user(config)
-        if command == "backup":
-            trio.run(backup.write_backup, config, flags, parse_output_path(backup_file))
-        else:
-            trio.run(restore.restore_backup, config, flags, Path(backup_file))
+        _run_backup_command(flags, backup_file)
         return 0
     if flags.dev and not flags.config_check:
         from acme_manager.server.dev.run import run_dev_server

@@ -278,7 +278,8 @@ class _RaftMaintenance:
         self._old_secret = None
         _log.info(
             "all nodes use the new storage secret: remove previous_secret_file from the configuration, and restart "
-            "the nodes one at a time"
+            "the nodes one at a time. Backups from before the rotation still need the old secret: keep that secret "
+            "until you have deleted them, and keep a copy of the new secret away from this host"
         )
 
     async def _check_own_membership(self, admin_client: BaoAdminClient, state: RaftState) -> RaftMembership:

@@ -76,7 +76,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await second.stop(signal.SIGKILL)
             node.use(third)
             (restore,) = read_documented_commands(
-                "operations/disaster-recovery", "Restore a lost cluster", placeholders
+                "operations/disaster-recovery", "Restore a backup that contains only data", placeholders
             )
             await run(node, restore)
             program.argv += ("-ring.instance-id=another",)
@@ -106,7 +106,9 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
         config["common"]["test_copy"] = True
         (folder / "config.yml").write_text(yaml.safe_dump(config))
         shutil.copy(key, folder)
-        (restore,) = read_documented_commands("operations/backup", "Test a restore", {"FILE": str(file)})
+        (restore,) = read_documented_commands(
+            "operations/backup", "Test a backup that contains only data", {"FILE": str(file)}
+        )
         assert "marked as a test copy" in await run(copy, restore)
         assert "must not contact production" in await run(copy, ["-account.rollover=pebble"], fails=True)
         try:

@@ -18,7 +18,7 @@ from acme_manager.common.config.load import load_config
 from acme_manager.common.config.model import Config
 from acme_manager.server.cli.data.backup import write_backup
 from acme_manager.server.cli.data.restore import restore_backup
-from acme_manager.server.cli.data.storage_flags import DryRunFlags
+from acme_manager.server.cli.data.storage_flags import RestoreFlags
 from acme_manager.server.services.runtime.storage import open_storage
 from tests.integration.dev.processes import list_process_tree, until_gone
 from tests.integration.site import RECORDS, ZONES
@@ -48,7 +48,7 @@ def read_cmdline_and_environ(pid: int) -> bytes:
 
 
 async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
-    port, flags = steady_port("embedded"), DryRunFlags(ring_instance_addr="127.0.0.1")
+    port, flags = steady_port("embedded"), RestoreFlags(ring_instance_addr="127.0.0.1")
     async with bind(tmp_path, ZONES, records=RECORDS) as dns, pebble(tmp_path, dns=dns.at, http_port=port) as ca:
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         config = configured(tmp_path / "node", SECRET, issuer)

@@ -21,6 +21,7 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.files import PrivilegeContextFactory, open_for_atomic_replace
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.server.cli.data.backup_keys import BackupKeys
 from acme_manager.server.embedded_storage.folder import format_error_with_filename
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity
 from acme_manager.server.services.backup.backup import BackupCreator, BackupHeader, get_backup_prefixes
@@ -29,7 +30,7 @@ from acme_manager.server.services.backup.encryption import derive_recipient_keys
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class SafetyCopy:
-    """The copy of the data in `storage` before `restored_file` replaces it. `key_file` is the unlocked backup key.
+    """The copy of the data in `storage` before `restored_file` replaces it.
 
     `identity` is the identity of the existing data.
     """
@@ -38,7 +39,7 @@ class SafetyCopy:
     storage: Storage
     identity: StorageIdentity | None
     restored_file: Path
-    key_file: bytes
+    restore_keys: BackupKeys
     is_skipped: bool
 
     async def save(self) -> None:
@@ -99,6 +100,13 @@ class SafetyCopy:
                 directories.setdefault(Path(find_directory()), use_invoker_privileges)
         return list(directories.items())
 
+    def _choose_keys(self) -> BackupKeys:
+        """Return the keys of the copy. This node's secret replaces the backup's secret, which may have been retired."""
+        node_secret = self.config.embedded.secret if self.config.embedded else None
+        if self.restore_keys.own_key_file or node_secret is None:
+            return self.restore_keys
+        return BackupKeys(secrets=[node_secret])
+
     async def _write(self, directory: Path, privileges: PrivilegeContextFactory) -> None:
         now = SystemClock().now()
         cluster = self.identity.id if self.identity else ""
@@ -108,13 +116,22 @@ class SafetyCopy:
         creator = BackupCreator(
             storage=self.storage, prefixes=get_backup_prefixes(self.config.vault), allow_newer_format=True
         )
-        recipients = derive_recipient_keys(self.key_file)
+        keys = self._choose_keys()
+        secret = next(iter(keys.secrets), None)
         with open_for_atomic_replace(file, privileges) as output:
-            await encrypt_and_verify(output, recipients, partial(creator.stream_backup, header))
+            await encrypt_and_verify(
+                output,
+                derive_recipient_keys(keys.key_file),
+                partial(creator.stream_backup, header, storage_secret=secret),
+            )
+        key_name = "the key in -backup.identity-file" if keys.own_key_file else "the storage secret"
+        flag_advice = (
+            "" if secret is None or secret in self.restore_keys.secrets else ", and without -backup.secret-file"
+        )
         print(
-            f"The existing data ({creator.totals}) was saved to {file}, encrypted for the key in "
-            "-backup.identity-file. To undo the restore, stop all nodes and repeat this command with "
-            f"{quote(str(file))} as the file. Delete that file when you no longer need it.",
+            f"The existing data ({creator.totals}) was saved to {file}, encrypted for {key_name}. To undo the restore, "
+            f"stop all nodes and repeat this command with {quote(str(file))} as the file{flag_advice}. Delete that "
+            "file when you no longer need it.",
             flush=True,  # the restore may be killed
         )
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import attrs
 
 from acme_manager.common.cli.commands import ParsedCommandLine
 from acme_manager.common.cli.goflags import exit_with_usage_error, find_argument_positions, parse_flags
+from acme_manager.common.cli.server_user import STANDARD_STREAM
 from acme_manager.common.config.flag_types import flag
 from acme_manager.common.config.flags import Flags
+from acme_manager.common.errors import make_flag_error
+from acme_manager.common.installation.files import ServerInstallationPaths
 
 _SERVER_SETTING_PREFIXES = ("audit.", "check-", "cleanup.cert-", "log.", "ring.", "server.", "storage.")
 _SERVER_SETTINGS = frozenset({"allow-unverified-plugins", "cleanup", "cleanup.interval"})
@@ -20,6 +25,40 @@ class DryRunFlags(Flags):
     dry_run: bool = flag(
         "dry-run", False, "List what the command would write, overwrite or delete, and change nothing."
     )
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RestoreFlags(DryRunFlags):
+    """The flags of `restore`."""
+
+    backup_secret_file: str = flag(
+        "backup.secret-file",
+        "",
+        "File with the storage secret from the time of the backup; - is standard input. Empty: use this node's "
+        "secret, or ask on the terminal.",
+    )
+    backup_test_copy: bool = flag(
+        "backup.test-copy", False, "Restore the server as a read-only test copy, which orders and sends nothing."
+    )
+    start: bool = flag("start", False, "Start the server's systemd service after the restore, without asking.")
+
+    @property
+    def installation_paths(self) -> ServerInstallationPaths:
+        """The paths of the installation's existing or future files."""
+        config = Path(self.config_path)
+        config_path = str(config.absolute()) if config.exists() else self.config_path
+        return ServerInstallationPaths.from_flags(config_path, self.env_config_path)
+
+    def reject_conflicts(self, backup_file: Path) -> None:
+        """Raise ConfigInvalid if a flag can't have its effect."""
+        if self.backup_skip_safety_copy and not self.backup_replace:
+            raise make_flag_error("-backup.skip-safety-copy", "has no effect without -backup.replace: remove the flag")
+        if {backup_file, Path(self.backup_secret_file)} <= {STANDARD_STREAM, Path("/dev/stdin")}:
+            raise make_flag_error("-backup.secret-file", "can't share standard input with the backup: name a file")
+        if self.start and not self.installation_paths.has_systemd_service:
+            raise make_flag_error(
+                "-start", "needs the server's systemd service: remove the flag, and start the server after the restore"
+            )
 
 
 def reject_flags_without_effect(invocation: ParsedCommandLine) -> None:

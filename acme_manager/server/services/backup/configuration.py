@@ -13,6 +13,7 @@ import msgspec
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
 from acme_manager.common.config.model import Config, Flags
+from acme_manager.common.config.server_warnings import list_optional_ca_files
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.installation.files import FLAGS_VARIABLE, ServerInstallationPaths, select_cluster_wide_flags
 from acme_manager.common.installation.referenced_files import list_referenced_files
@@ -82,7 +83,7 @@ def _list_needed_files(config: Config, places: ServerInstallationPaths, service_
     """Return `.env`, and the files that the loaded configuration or the files on disk refer to."""
     paths = [
         *(reference.file for reference in config.referenced_secrets),
-        *(issuer.ca_bundle for issuer in config.issuers.values()),
+        *(file for _, file in list_optional_ca_files(config.issuers, config.ui)),
         config.common.endpoint_ca_bundle,
         config.tls.cert_file,
         config.tls.key_file,

@@ -33,6 +33,10 @@ _UNSUPPORTED_RECIPIENT_PATTERN = re.compile("age1[^1]+1")  # `age1pq1…`; ordin
 _ENCRYPTED_FILE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 
 
+class BackupKeyMismatch(BackupInvalid):
+    """No private key opens the file's header. A damaged header can't be told from a wrong key."""
+
+
 def parse_recipient_key(text: str) -> Recipient:
     """Parse a public key of age or SSH. Raises InvalidRequest."""
     text = text.strip()
@@ -205,7 +209,7 @@ def _decrypt_blocking(file: BinaryIO, identities: Sequence[Identity], on_chunk: 
     try:
         pyrage.decrypt_io(file, target, identities)
     except pyrage.DecryptError as error:
-        raise BackupInvalid(
+        raise BackupKeyMismatch(
             f"the file can't be decrypted with this private key: {error}. Use the private key that matches a public "
             "key for which the backup was encrypted"
         ) from None

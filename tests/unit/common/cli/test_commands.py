@@ -17,7 +17,13 @@ from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_li
 from acme_manager.server.cli import main as server
 from acme_manager.server.cli.commands import SERVER
 
-READ_ONLY_SERVER_COMMANDS = {"help", "version", "storage status", "kubernetes-secret"}  # never changes a Secret
+READ_ONLY_SERVER_COMMANDS = {
+    "backup-key",
+    "help",
+    "version",
+    "storage status",
+    "kubernetes-secret",
+}  # never changes a Secret
 
 
 def command_paths(command, names=()):

@@ -12,8 +12,8 @@ from acme_manager.common.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.common.storage import keys
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.server.cli import dry_run
-from acme_manager.server.cli.data import backup, restore
-from acme_manager.server.cli.data.storage_flags import DryRunFlags
+from acme_manager.server.cli.data import backup, backup_source, restore
+from acme_manager.server.cli.data.storage_flags import DryRunFlags, RestoreFlags
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.fakes.storage import MemoryStorage
 
@@ -38,6 +38,7 @@ class Commands:
             monkeypatch.setattr(module, "open_storage", lambda *_, **_options: nullcontext(self.storage))
         for module in (backup, restore):
             monkeypatch.setattr(module, "audit_command", lambda *_: nullcontext())
+        for module in (backup, backup_source):
             monkeypatch.setattr(module, "SystemClock", lambda: SimpleNamespace(now=lambda: self.now))
         monkeypatch.setattr(restore, "PackingStorage", lambda storage, _get_format: storage)
 
@@ -48,7 +49,7 @@ class Commands:
 
     async def restore(self, file, storage=None, **flags):
         self.storage = storage or MemoryStorage(SystemClock())
-        await restore.restore_backup(CONFIG, DryRunFlags(backup_identity_file=str(self.key_file), **flags), file)
+        await restore.restore_backup(CONFIG, RestoreFlags(backup_identity_file=str(self.key_file), **flags), file)
         return self.storage
 
     def list_files(self):
