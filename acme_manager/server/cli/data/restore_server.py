@@ -57,7 +57,7 @@ async def restore_server(flags: RestoreFlags, file: Path) -> None:
         require_isolated_test_copy(config, flags)
         switch_to_server_user(config)
         await restore_data(config, flags, backup)
-    _print_next_steps(config)
+    _print_next_steps(config, places)
     _start_server(flags, is_complete=is_complete)
 
 
@@ -113,7 +113,7 @@ def _load_restored_config(places: ServerInstallationPaths, plan: RestorePlan) ->
         ) from None
 
 
-def _print_next_steps(config: Config) -> None:
+def _print_next_steps(config: Config, places: ServerInstallationPaths) -> None:
     if config.common.test_copy:
         print("This server is a read-only test copy. Never give this machine production's address.")
         return
@@ -122,6 +122,11 @@ def _print_next_steps(config: Config) -> None:
         "agents and ACME clients continue without changes. Log in, and review the restore (see "
         f"{locate_manual_page(_RECOVERY_PAGE)})."
     )
+    if config.backup.folders:
+        print(
+            f"To resume the copies of backups in {', '.join(map(str, config.backup.folders))}, mount the folders, and "
+            f"run: acme-manager-server backup-schedule{places.path_flags_suffix}"
+        )
 
 
 def _start_server(flags: RestoreFlags, *, is_complete: bool) -> None:
