@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -118,11 +119,13 @@ class PluginRunner:
         *,
         interpreter: Sequence[str] = (),
         optional: bool = False,
+        secret_field: str = "",
     ) -> PluginResult:
         """Run a plugin to completion, whatever its exit code. `action` is the name of this run in logs and metrics.
 
         `interpreter` is a command that gets the plugin as its first argument; without one, the plugin is executed
-        directly. `optional` means that a failure is expected, and not logged as a warning.
+        directly. `optional` means that a failure is expected, and not logged as a warning. The output's field
+        `secret_field` is returned unmasked, and is not logged.
 
         Raises PluginFailed if the plugin can't be started, exceeds its `timeout` or writes too much.
         """
@@ -169,8 +172,9 @@ class PluginRunner:
         else:
             mask = SecretMasker(plugin.env)
         log_method = _log.warning if completed.returncode and not optional else _log.debug
-        _log_plugin_result(log_method, plugin, action, completed, mask)
-        return PluginResult(completed.returncode, parse_masked_json_object(completed.stdout, mask))
+        stdout, secret_output = _split_off_field(completed.stdout, secret_field)
+        _log_plugin_result(log_method, plugin, action, attrs.evolve(completed, stdout=stdout), mask)
+        return PluginResult(completed.returncode, {**parse_masked_json_object(stdout, mask), **secret_output})
 
     async def describe(self, plugin: Plugin, interpreter: Sequence[str] = ()) -> Mapping[str, Any]:
         """Run a plugin's `describe` action, which has no side effects, and return its output.
@@ -247,6 +251,16 @@ def _make_sandbox_program(plugin: Plugin, interpreter: Sequence[str]) -> Externa
         limits=plugin.limits,
         interpreter=tuple(interpreter),
     )
+
+
+def _split_off_field(stdout: bytes, field: str) -> tuple[bytes, Mapping[str, Any]]:
+    """Return a program's JSON output without a field, and an object with only that field, if the output has it."""
+    with suppress(ValueError, RecursionError):
+        document = json.loads(stdout.decode(json.detect_encoding(stdout), "replace")) if field else None
+        if isinstance(document, dict) and field in document:
+            removed = {field: document.pop(field)}
+            return json.dumps(document).encode(), removed
+    return stdout, {}
 
 
 def parse_masked_json_object(stdout: bytes, mask: SecretMasker) -> Mapping[str, Any]:

@@ -263,6 +263,8 @@ def _read_destination_sections(reader: _AgentConfigReader, raw: Any) -> dict[str
         if destination.name in destinations:
             reader.add_error((*steps, "name"), "is already the name of another destination: choose a unique name")
         destinations[destination.name] = destination
+        if destination.apply_within and not destination.check:
+            reader.add_error((*steps, "apply_within"), "needs 'check': add the address that will serve the certificate")
         if "/" in destination.program:
             program = {"path": destination.program, "checksum": destination.checksum}
             for (*_, key), message in validate_plugins([program], allow_unverified=False):

@@ -38,7 +38,7 @@ from acme_manager.domain.certificates.names import (
     parse_san,
     parse_san_leniently,
 )
-from acme_manager.domain.hosts.host_report import validate_host_name
+from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME, validate_host_name
 from acme_manager.domain.times import parse_prometheus_duration
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
@@ -165,6 +165,7 @@ class Destination:
     check: Annotated[str, _make_reader_from_api_parser(parse_probe_target)] = (
         ""  # host:port[/protocol] that should serve what was delivered
     )
+    apply_within: Annotated[float, _parse_apply_within] = 0.0  # seconds until `check` must show a delivery
     timeout: readers.Timeout = 300.0
     user: readers.NonEmptyString = ""  # to run as; empty: the agent's
 
@@ -361,6 +362,13 @@ def _parse_deployment_program(value: Any) -> str:
         built_in_names = sorted(program.name for program in locate_shipped_plugin("destinations/ssh").parent.iterdir())
         raise ValueError(f"must be one of {', '.join(built_in_names)}, or the absolute path of a program") from None
     return str(value)
+
+
+def _parse_apply_within(value: Any) -> float:
+    seconds = readers.read_duration(value)
+    if seconds >= MAX_PENDING_TIME.total_seconds():
+        raise ValueError(f"must be less than {MAX_PENDING_TIME.days} days, so that a failure is reported in time")
+    return seconds
 
 
 def _parse_issuer_names(value: Any) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ certificate.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -22,6 +23,7 @@ from acme_manager.agent.config.model import (
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.program import (
     MAX_CONCURRENT_PROGRAMS,
+    STATE_FIELD,
     DestinationProgram,
     DestinationProgramFailed,
     build_program_payload,
@@ -35,6 +37,7 @@ from acme_manager.agent.destinations.targets import (
     get_target,
     is_rename_pending,
     record_delivery,
+    record_program_state,
 )
 from acme_manager.agent.diff import has_server_version_regressed
 from acme_manager.agent.expired_offers import describe_expired_offer, is_expired
@@ -162,7 +165,7 @@ class DestinationDeliveryPass:
             labels = (name, configured.issuer, configured.name, configured.domain)
             served = status.delivery.done and not status.error
             self.context.metrics.destinations.set_verification_result(
-                *labels, unverified=bool(status.unverified_reason), ok=served
+                *labels, unverified=status.is_pending or bool(status.unverified_reason), ok=served
             )
             statuses.append(status)
         return statuses
@@ -184,7 +187,7 @@ class DestinationDeliveryPass:
         unix_now = self.context.unix_now
         responds = probe_result is not None and bool(probe_result.serial)
         delivery = _apply_probe_result(
-            delivery, probe_result, unix_now, serves_other_certificate=responds or not destination.check
+            delivery, destination, probe_result, unix_now, serves_other_certificate=responds or not destination.check
         )
         if delivery.done and not (in_backoff or destination.check):
             delivery = attrs.evolve(delivery, next_try=unix_now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
@@ -221,8 +224,7 @@ class DestinationDeliveryPass:
                 self._require_own_target(destination, configured)
                 self._require_device_compatibility(configured, parts, program)
                 self._require_unexpired(parts, probe_result)
-                await program.deliver_certificate(_build_payload(self.context, destination, configured, parts))
-                await self._record_target(destination, configured, parts)
+                await self._run_delivery(program, configured, parts)
                 delivery = delivery.delivered(self.context.unix_now)
                 probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
             except DestinationProgramFailed as error:
@@ -250,11 +252,12 @@ class DestinationDeliveryPass:
                     delivery = await self._reissue_for_new_device_key(configured, program, delivery)
             delivery = _apply_probe_result(
                 delivery,
+                destination,
                 probe_result,
                 self.context.unix_now,
                 serves_other_certificate=probe_result is not None and bool(probe_result.serial),
             )
-            log = _log.info if delivery.stage is DeliveryStage.SERVED else _log.warning
+            log = _log.info if delivery.stage is DeliveryStage.SERVED or delivery.pending_until else _log.warning
             log(
                 "delivery to a destination finished",
                 destination=destination.name,
@@ -270,6 +273,29 @@ class DestinationDeliveryPass:
             at=self.context.unix_now,
             conflicting_identity=conflicting_identity,
         )
+
+    async def _run_delivery(
+        self, program: DestinationProgram, configured: ConfiguredCertificate, parts: PemBundle
+    ) -> None:
+        """Run the program, and record its target and the state that it saves. Raises DestinationProgramFailed."""
+        destination = program.destination
+        payload = _build_payload(self.context, destination, configured, parts)
+        saved_state = get_target(self.context.state, destination, configured).program_state
+        try:
+            program_state = await program.deliver_certificate({**payload, STATE_FIELD: saved_state})
+        except DestinationProgramFailed as error:
+            await self._save_program_state(destination, configured, error.program_state)
+            raise
+        await self._record_target(destination, configured, parts)
+        await self._save_program_state(destination, configured, program_state)
+
+    async def _save_program_state(
+        self, destination: Destination, configured: ConfiguredCertificate, program_state: object
+    ) -> None:
+        if program_state is not None:
+            await self.context.state_file.apply_change(
+                lambda state: record_program_state(state, destination, configured, program_state), self.errors
+            )
 
     def _find_conflicting_certificate(
         self,
@@ -427,7 +453,7 @@ async def _verify_destination(
         check = parse_probe_target(program.destination.check)
         known = context.state.get_destination_delivery(program.destination.name, configured.identity)
         is_confirmed = known.of(hash_pem_text(parts.certificate)).verified and not known.chain_problem
-        wait_seconds = RELOAD_WAIT_SECONDS if just_delivered else 0.0
+        wait_seconds = RELOAD_WAIT_SECONDS if just_delivered and not program.destination.apply_within else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             return await verify_served_certificate(
                 check,
@@ -450,11 +476,13 @@ async def _verify_destination(
 
 def _apply_probe_result(
     delivery: DestinationDeliveryState,
+    destination: Destination,
     probe_result: TlsProbeResult | None,
     unix_now: float,
     *,
     serves_other_certificate: bool,
 ) -> DestinationDeliveryState:
+    delivery = attrs.evolve(delivery, pending_until=0.0)
     if probe_result is None:
         return delivery
     if probe_result.unverified:
@@ -462,5 +490,13 @@ def _apply_probe_result(
     if probe_result.ok:
         # A broken chain is only reported: another delivery would have the same result, and may restart the device.
         delivery = attrs.evolve(delivery, chain_problem=probe_result.message)
+    is_unapplied = not probe_result.ok and probe_result.fingerprint not in {"", delivery.version}
+    if destination.apply_within and is_unapplied and delivery.stage is DeliveryStage.DELIVERED:
+        return delivery.not_applied_yet(
+            probe_result.message,
+            unix_now,
+            apply_within=destination.apply_within,
+            served_expiry=probe_result.not_after.timestamp() if probe_result.not_after else math.inf,
+        )
     fault = "" if probe_result.ok else probe_result.message
     return delivery.with_verification_result(fault, unix_now, serves_other_certificate=serves_other_certificate)

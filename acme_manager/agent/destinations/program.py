@@ -54,17 +54,21 @@ from acme_manager.domain.text.sanitize import normalize_pasted_csr
 
 _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4
+STATE_FIELD = "state"  # of a `deploy` request and its response
 # Users install the libraries of these programs for a Python in PATH.
 _PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "azure-key-vault", "google-certificate-manager", "redfish")
 _KEY_USAGES = ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
 
 
 class DestinationProgramFailed(AcmeManagerError):
-    """A destination's program could not perform the requested action."""
+    """A destination's program could not perform the requested action. The program may still have saved a state."""
 
-    def __init__(self, message: str, cause: DeliveryFailureCause = DeliveryFailureCause.UNKNOWN) -> None:
+    def __init__(
+        self, message: str, cause: DeliveryFailureCause = DeliveryFailureCause.UNKNOWN, program_state: object = None
+    ) -> None:
         super().__init__(message)
         self.cause = cause
+        self.program_state = program_state
 
 
 @attrs.frozen(eq=False)
@@ -100,11 +104,14 @@ class DestinationProgram:
         except (OSError, ValueError) as error:
             return _describe_start_error(error)
 
-    async def deliver_certificate(self, payload: Mapping[str, object]) -> None:
-        """Run the program's `deploy` action. Raises DestinationProgramFailed."""
+    async def deliver_certificate(self, payload: Mapping[str, object]) -> object:
+        """Run the program's `deploy` action, and return the state that it saves, if any.
+
+        Raises DestinationProgramFailed.
+        """
         device = find_catalogue_entry(self.destination)
         try:
-            await self.run_action("deploy", **payload)
+            return (await self.run_action("deploy", **payload)).get(STATE_FIELD)
         except DestinationProgramFailed as error:
             if device is None or not (device.acmesh_hook and device.limitations):
                 raise
@@ -112,6 +119,7 @@ class DestinationProgram:
                 f"{error} (check that the certificate's settings respect this limitation of {device.name}: "
                 f"{device.limitations})",
                 error.cause,
+                error.program_state,
             ) from None
 
     async def run_action(self, action: str, **payload: object) -> Mapping[str, Any]:
@@ -121,7 +129,9 @@ class DestinationProgram:
             if action == "deploy":
                 payload |= await trio.to_thread.run_sync(build_pkcs12_field, payload, plugin.env)
             document = json.dumps({"version": _PROTOCOL_VERSION, "action": action, **payload}).encode()
-            result = await self.runner.run(plugin, action, [action], document, interpreter=self._interpreter)
+            result = await self.runner.run(
+                plugin, action, [action], document, interpreter=self._interpreter, secret_field=STATE_FIELD
+            )
         if result.returncode:
             message = result.output.get("error") or (
                 f"the destination's program exited with code {result.returncode}; {AGENT_LOG_HINT}"
@@ -130,6 +140,7 @@ class DestinationProgram:
             raise DestinationProgramFailed(
                 str(message),
                 DeliveryFailureCause(cause) if cause in set(DeliveryFailureCause) else DeliveryFailureCause.UNKNOWN,
+                result.output.get(STATE_FIELD),
             )
         return result.output
 

@@ -28,6 +28,7 @@ from acme_manager.agent.verification.probe import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_unix_seconds
 
 
 class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,8 +43,15 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     conflicting_identity: str = ""  # another configured certificate that the destination serves instead
 
     @property
+    def is_pending(self) -> bool:
+        """Whether the certificate was delivered, and the destination still has time to apply the certificate."""
+        return bool(self.delivery.pending_until)
+
+    @property
     def status_text(self) -> str:
         """The result, as shown to users."""
+        if self.is_pending:
+            return self.delivery.status_text
         return (
             self.error or self.preview or self.unverified_reason or self.delivery.chain_problem or self.delivery.stage
         )
@@ -53,7 +61,7 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
         """The delivery or probe error; empty if there is none, or the delivery waits for another destination."""
         if self.probe_result is None or self.probe_result.unverified:
             return self.delivery.why
-        if self.probe_result.ok:
+        if self.probe_result.ok or self.is_pending:
             return ""
         if self.delivery.why:
             return self.delivery.why
@@ -62,7 +70,7 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def unverified_reason(self) -> str:
         """Why a delivery that the program reported as successful is not verified; otherwise empty."""
-        if not self.delivery.done or self.delivery.verified or self.error:
+        if not self.delivery.done or self.delivery.verified or self.error or self.is_pending:
             return ""
         return self.delivery.status_text if self.delivery.unverified else UNVERIFIED_DELIVERY_MESSAGE
 
@@ -124,6 +132,7 @@ def build_destination_reports(
                 check=status.destination.check,
                 served=served,
                 unseen=sanitize_report_text(status.unverified_reason),
+                pending_until=format_unix_seconds(status.delivery.pending_until) if status.is_pending else "",
                 only_installs=bool(configured.install),
             )
         )

@@ -72,6 +72,17 @@ def record_delivery(
     return attrs.evolve(state, targets={**state.targets, destination.name: targets})
 
 
+def record_program_state(
+    state: AgentState, destination: Destination, configured: ConfiguredCertificate, program_state: object
+) -> AgentState:
+    """Return the state in which an entry's target has what its program saved. A failed first delivery has no target."""
+    targets = dict(state.targets.get(destination.name, {}))
+    if configured.identity not in targets:
+        return state
+    targets[configured.identity] = attrs.evolve(targets[configured.identity], program_state=program_state)
+    return attrs.evolve(state, targets={**state.targets, destination.name: targets})
+
+
 def describe_target_conflict(
     state: AgentState, config: AgentConfig, destination: Destination, configured: ConfiguredCertificate
 ) -> str:

@@ -16,6 +16,7 @@ import enum
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import attrs
@@ -24,6 +25,7 @@ from cattrs import Converter
 
 from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.times import format_utc_time
 
 T = TypeVar("T")
 
@@ -89,6 +91,9 @@ class DeliveryTarget:
     identity: str  # of the entry at the last delivery
     domain: str  # of the entry at the first delivery
     names: tuple[str, ...] = ()  # of the last delivered version
+    program_state: Any = attrs.field(
+        default=None, repr=False
+    )  # the JSON value that the program saved; may contain secrets
 
 
 @attrs.frozen(kw_only=True)
@@ -409,6 +414,8 @@ class DestinationDeliveryState:
     unverified: str = ""  # why the last verification failed, although the certificate had been delivered
     unreachable: bool = False  # that verification failed because the `check` got no certificate
     chain_problem: str = ""  # why clients reject the chain with which the destination serves the certificate
+    waiting_since: float = 0.0  # with `apply_within`: when the oldest delivery that is not served yet was made
+    pending_until: float = 0.0  # set while the destination still has time to apply the delivered version
 
     @property
     def done(self) -> bool:
@@ -428,6 +435,9 @@ class DestinationDeliveryState:
     @property
     def status_text(self) -> str:
         """The progress or the error, as shown to users."""
+        if self.pending_until:
+            deadline = datetime.fromtimestamp(self.pending_until, UTC)
+            return f"pending: delivered, and should be served by {format_utc_time(deadline)}"
         if self.unverified and not self.why:
             return f"not verified: {self.unverified}"
         if self.why:
@@ -438,7 +448,9 @@ class DestinationDeliveryState:
 
     def of(self, fingerprint: str) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
-        return self if self.version == fingerprint else DestinationDeliveryState(version=fingerprint, has=self.has)
+        if self.version == fingerprint:
+            return self
+        return DestinationDeliveryState(version=fingerprint, has=self.has, waiting_since=self.waiting_since)
 
     def is_in_backoff(self, unix_now: float, *, destination_responds: bool) -> bool:
         """Return whether the next attempt is not due yet. A destination that was down is due once it responds."""
@@ -458,7 +470,9 @@ class DestinationDeliveryState:
         is_early = bool(self.tries) and should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
         reason = "the agent was stopped while the destination's program was running"
         attempts = self.tries if is_early else self.tries + 1
-        failed = attrs.evolve(self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True)
+        failed = attrs.evolve(
+            self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True, pending_until=0.0
+        )
         return failed.not_verified("").paused(unix_now)
 
     def failed(
@@ -479,6 +493,20 @@ class DestinationDeliveryState:
         """Return the state after the destination's program has succeeded."""
         return attrs.evolve(self, stage=DeliveryStage.DELIVERED, why="", off=False, has=self.version).paused(unix_now)
 
+    def not_applied_yet(
+        self, fault: str, unix_now: float, *, apply_within: float, served_expiry: float
+    ) -> DestinationDeliveryState:
+        """Return the state while a destination with `apply_within` serves another certificate after a delivery.
+
+        Neither a retry nor a newer version extends the deadline. The certificate has not harmed such a destination, so
+        later destinations never wait.
+        """
+        waiting = attrs.evolve(self.not_verified(""), waiting_since=self.waiting_since or unix_now, held_until=0.0)
+        deadline = min(waiting.waiting_since + apply_within, served_expiry)
+        if should_wait_until(deadline, unix_now, apply_within):
+            return attrs.evolve(waiting, why="", pending_until=deadline)
+        return attrs.evolve(waiting, why=f"the delivered certificate was not applied in time: {fault}")
+
     def paused(self, unix_now: float) -> DestinationDeliveryState:
         """Return the state with the next attempt scheduled, after an attempt that ended `unix_now`."""
         return attrs.evolve(self, next_try=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.tries - 1))
@@ -489,7 +517,9 @@ class DestinationDeliveryState:
         """Return the state after the destination was verified. `fault` is empty if it serves the certificate."""
         cleared = self.not_verified("")
         if not fault:
-            return attrs.evolve(cleared, stage=DeliveryStage.SERVED, why="", off=False, has=self.version)
+            return attrs.evolve(
+                cleared, stage=DeliveryStage.SERVED, why="", off=False, has=self.version, waiting_since=0.0
+            )
         if self.stage in {DeliveryStage.DUE, DeliveryStage.FAILED}:  # the cause is already recorded
             return self
         # The destination is down, and probably still has the certificate.

@@ -297,7 +297,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def is_seen_deployed(self) -> bool:
         """Whether handshakes have found the current version, and no host is outstanding."""
         has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
-        return has_evidence and not any(use.needs_attention or use is HostDeploymentStatus.UNSEEN for use in self.hosts)
+        return has_evidence and not any(use.is_unconfirmed for use in self.hosts)
 
     @property
     def is_observed(self) -> bool:

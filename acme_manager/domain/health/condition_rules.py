@@ -516,6 +516,10 @@ def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> Certificat
 
 
 def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if HostDeploymentStatus.ARRIVING in inputs.hosts:
+        destinations = _format_host_names([inputs.hosts[HostDeploymentStatus.ARRIVING]])
+        sentence = f"The certificate was delivered to {destinations}, and should be applied there later."
+        return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
     if inputs.is_deployment_verified or inputs.deployment_deadline is None or inputs.is_past_deployment_deadline(now):
         return None
     if not inputs.hosts:

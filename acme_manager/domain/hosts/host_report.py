@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Collection, Iterable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import attrs
@@ -26,6 +26,7 @@ MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
 MAX_FAULTS = 20  # of one certificate
 MAX_SITES_OR_PORTS = 100  # of one fault
+MAX_PENDING_TIME = timedelta(days=7)  # that a destination may take to apply a certificate
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
 _MAX_FIELD_CHARACTERS = 253
 _MAX_CHARACTERS_BY_FIELD = {
@@ -39,7 +40,7 @@ _MAX_CHARACTERS_BY_FIELD = {
     "names": MAX_NAMES_CHARACTERS,
     "extra_names": MAX_NAMES_CHARACTERS,
 }
-_TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update"})
+_TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update", "pending_until"})
 _EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
 _LATEST_TIME = datetime.max.replace(tzinfo=UTC)
 _INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
@@ -120,6 +121,8 @@ class InstalledCertificate:
     - `keep_key`: true if the agent's configuration asks to keep the private key at renewals.
     - `extra_names`: if the host has a version that the server has lost, the names that only that version has, separated
       by commas.
+    - `pending_until`: for a destination that applies certificates later, the time until which another certificate in
+      `served` is no failure, in RFC 3339. A time more than 7 days ahead has no effect.
     """
 
     issuer: str = ""
@@ -135,6 +138,14 @@ class InstalledCertificate:
     only_installs: bool = False
     keep_key: bool = False
     extra_names: str = ""
+    pending_until: str = ""
+
+    @property
+    def pending_deadline(self) -> datetime | None:
+        """When a pending delivery becomes a failure: at the latest, when the served certificate expires."""
+        if not self.pending_until or self.served is None or self.served.ok:
+            return None
+        return min(datetime.fromisoformat(self.pending_until), self.served.end or _LATEST_TIME)
 
     @property
     def never_delivered(self) -> bool:
@@ -206,6 +217,11 @@ class AgentHostReport:
         """Return the report as a release before format 32 knows it."""
         certificates = tuple(installed.without_facts() for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates, manual_steps=())
+
+    def without_pending_deliveries(self) -> AgentHostReport:
+        """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
+        certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates)
 
     @property
     def comparison_key(self) -> ReportComparisonKey:
@@ -383,6 +399,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         installed.only_installs,
         installed.keep_key,
         installed.extra_names,
+        installed.pending_until,
     )
 
 
@@ -409,6 +426,11 @@ class HostDeploymentStatus(enum.StrEnum):
     def needs_attention(self) -> bool:
         """Whether an operator should investigate."""
         return self in _PROBLEM_STATUSES
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the host may still depend on an earlier version."""
+        return self.needs_attention or self in {HostDeploymentStatus.ARRIVING, HostDeploymentStatus.UNSEEN}
 
 
 _OUTDATED_STATUSES = {HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED}

@@ -25,7 +25,9 @@ from tests.unit.agent.harness import host
 
 __all__ = ["host"]
 
-PROGRAMS = sorted(path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir())
+# Only a variable names the target of these programs, so no change of an entry can move it. They have their own tests.
+NAMED_TARGETS = {"azure-key-vault", "google-certificate-manager", "windows"}
+PROGRAMS = sorted({path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir()} - NAMED_TARGETS)
 IMPORTS = {
     "aws-acm": "from tests.fakes.acm import replace_boto3; replace_boto3()",
     "redfish": "import redfish_utilities, time; time.sleep = lambda _: None",

@@ -21,6 +21,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.hosts.host_report import (
+    HostDeploymentStatus,
     InstalledCertificate,
 )
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
@@ -36,7 +37,7 @@ from acme_manager.server.http_server.requests.request import (
 )
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.server.services.access.invitations import Invitation
-from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER
+from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 
 _MAX_SETUP_STATUSES = 10
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
@@ -186,7 +187,7 @@ def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Tok
         entry for entry in reports if not current_services().hosts.reports.is_offline(entry[0], entry[1:])
     )
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
-        status = _describe_host_setup(report.report.host, installed, certificate)
+        status = _describe_host_setup(report, installed, certificate)
         report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
         if report_age > UNVERIFIED_AFTER:
             state = f"last seen {format_approximate_duration(report_age.total_seconds())} ago: {status.state}"
@@ -194,7 +195,10 @@ def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Tok
         yield status
 
 
-def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
+def _describe_host_setup(
+    report: HostReport, installed: InstalledCertificate, certificate: Certificate
+) -> HostSetupStatus:
+    host = report.report.host
     served = installed.served
     if installed.fingerprint != certificate.fingerprint:
         return HostSetupStatus(
@@ -203,6 +207,12 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
     if served is None:
         advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
         return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
+    if (
+        current_services().hosts.reports.deployment_state(report, installed, certificate)
+        is HostDeploymentStatus.ARRIVING
+    ):
+        advice = "The destination applies certificates later. An alert follows if that takes too long."
+        return HostSetupStatus(host=host, severity=Severity.QUIET, state="delivered, not applied yet", advice=advice)
     if served.ok and not installed.lacks_chain:
         port = installed.check.partition("/")[0].rpartition(":")[2]
         location = f" on :{port}" if port else ""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from datetime import timedelta
-from typing import Any
 
 import attrs
 import pytest
@@ -15,52 +14,20 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.agent.config.load import LastValidConfigCache
-from acme_manager.agent.destinations import delivery, scheduling
+from acme_manager.agent.destinations import scheduling
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.common.errors import NotFound
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import run_in_background
 from tests.support.program import WAIT_TIMEOUT_SECONDS
-from tests.unit.agent.destinations.devices import Device, device, noted, program_in
+from tests.unit.agent.destinations.devices import device, noted, program_in
+from tests.unit.agent.destinations.harness import FW, NAME, configure, impatient, later, metric, reported
 from tests.unit.agent.harness import Host, fill, host
 
 pytestmark = pytest.mark.exhaustive
 
-__all__ = ["host"]
-
-FW: dict[str, Any] = {"domain": "fw.example.com", "issuer": "ca"}
-NAME = "ca/fw.example.com"
-
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Verify devices immediately, without waiting for a reload."""
-    monkeypatch.setattr(delivery, "RELOAD_WAIT_SECONDS", 0.0)
-    monkeypatch.setattr("acme_manager.common.tls_probe.sampling._HANDSHAKES_PER_SERVER", 0)  # a device is one server
-
-
-def configure(host: Host, *devices: Device, **more: Any) -> None:
-    program = program_in(host.folder)
-    names = [target.name for target in devices]
-    host.configure({**FW, "destinations": names}, destinations=[target.entry(program, **more) for target in devices])
-
-
-def reported(host: Host, name: str) -> dict[str, Any]:
-    """Return the last report about a destination, which has the format of a host report."""
-    report = [report for report in host.server.reports if report["host"] == name][-1]
-    reported_certificate: dict[str, Any] = report["certificates"][0]
-    return reported_certificate
-
-
-def metric(host: Host, name: str) -> float | None:
-    """Return the value of a metric for the only destination."""
-    labels = {"destination": "cloud", "issuer": "ca", "name": "", "domain": "fw.example.com"}
-    return host.registry.get_sample_value(f"acme_manager_destination_{name}", labels)
-
-
-def later(host: Host, **time: float) -> None:
-    host.clock.at += timedelta(**time)
+__all__ = ["host", "impatient"]
 
 
 async def test_deployment_is_retried_when_the_device_reports_success_but_serves_the_old_certificate(host: Host) -> None:

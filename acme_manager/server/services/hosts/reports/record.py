@@ -94,10 +94,13 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
         return min(self.earlier.values()) if self.earlier else self.at
 
     def iter_transition_times(self) -> Iterator[float]:
-        """Yield the Unix times at which the host can become unverified or offline, or stop counting as duplicated."""
+        """Yield the Unix times at which the host can become unverified, offline or overdue, or no longer duplicated."""
         for reported_at in {self.at, *self.earlier.values()}:
             for max_age in (UNVERIFIED_AFTER, OFFLINE_AFTER):
                 yield (reported_at + 1) / 1000 + max_age.total_seconds()
+        for installed in self.report.certificates:
+            if installed.pending_deadline is not None:
+                yield installed.pending_deadline.timestamp()
         for setback in self.setbacks[-1:]:
             yield (setback - MILLISECONDS_PER_DAY + 1) / 1000
             yield (setback + MILLISECONDS_PER_DAY) / 1000

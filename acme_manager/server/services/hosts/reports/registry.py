@@ -39,13 +39,14 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
+    MAX_PENDING_TIME,
     AgentHostReport,
     HostDeploymentStatus,
     InstalledCertificate,
     validate_host_report,
 )
 from acme_manager.domain.relations import Relation
-from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevocationLookup
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.hosts.reports.deployment_totals import (
@@ -153,6 +154,14 @@ class HostReportRegistry:
         ):
             yield
 
+    def _limit_to_data_format(self, report: AgentHostReport) -> AgentHostReport:
+        """Return the report without the fields that some nodes can't read yet."""
+        if self._shared.get_data_format() < formats.REPORTED_FACTS:
+            report = report.without_facts()
+        if self._shared.get_data_format() < formats.PENDING_DELIVERIES:
+            report = report.without_pending_deliveries()
+        return report
+
     def accept_report(
         self,
         owner: str,
@@ -166,8 +175,7 @@ class HostReportRegistry:
         `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         validate_host_report(report)
-        if self._shared.get_data_format() < formats.REPORTED_FACTS:
-            report = report.without_facts()
+        report = self._limit_to_data_format(report)
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
         sent = new = HostReport(owner=owner, report=report, at=to_unix_milliseconds(self._clock.now()), size=0)
@@ -402,7 +410,7 @@ class HostReportRegistry:
             host=host.report.host,
             status=status,
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
-            is_not_served=self.is_not_served(installed, certificate),
+            is_not_served=status is not HostDeploymentStatus.ARRIVING and self.is_not_served(installed, certificate),
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
@@ -416,6 +424,9 @@ class HostReportRegistry:
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
     ) -> HostDeploymentStatus:
         """Return a certificate's deployment state on a host. A host with an old one installed can't serve the new."""
+        if self._is_delivery_pending(host, installed, certificate):
+            is_current = installed.fingerprint == certificate.fingerprint
+            return HostDeploymentStatus.ARRIVING if is_current else HostDeploymentStatus.NOT_INSTALLED
         served = installed.served
         delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
@@ -434,6 +445,21 @@ class HostReportRegistry:
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED
 
+    def _is_delivery_pending(self, host: HostReport, installed: InstalledCertificate, certificate: Certificate) -> bool:
+        """Return True while a destination has time to apply a certificate, and its previous version does no harm.
+
+        The server watches the deadline itself, because the agent may stop, or have a wrong clock.
+        """
+        deadline = installed.pending_deadline
+        if deadline is None:
+            return False
+        latest_deadline = from_unix_milliseconds(host.last_reported_at(installed)) + MAX_PENDING_TIME
+        return self._clock.now() < deadline <= latest_deadline and not (
+            self.has_revoked_version(installed, certificate)
+            or self.has_untrusted_version(installed, certificate)
+            or self.has_leaked_version(installed, certificate)
+        )
+
     def serves_other_certificates_for(self, host: HostReport, certificate: Certificate, names: Iterable[str]) -> bool:
         """Return True if a host is verified to serve managed certificates, other than this one, for all the names."""
         served_names = set[str]()
@@ -449,10 +475,7 @@ class HostReportRegistry:
 
     def has_unconfirmed_deployment(self, certificate: Certificate) -> bool:
         """Return whether any host that reports a certificate is not confirmed to have and serve it."""
-        return any(
-            use.needs_attention or use is HostDeploymentStatus.UNSEEN
-            for use in self.hosts_by_deployment_state(certificate)
-        )
+        return any(use.is_unconfirmed for use in self.hosts_by_deployment_state(certificate))
 
     def is_outdated(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host should have the current certificate, and has another one installed."""

@@ -275,7 +275,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return (
             self.redelivers
             and not self.silent
-            and any(deployment.use in _UNDELIVERED_STATES for deployment in self.certificates)
+            and any(deployment.use.is_unconfirmed for deployment in self.certificates)
         )
 
     @property
@@ -451,6 +451,9 @@ class HostEvaluator:
             else:
                 severity = Severity.BAD
                 until = facts.validity.end
+        elif use is HostDeploymentStatus.ARRIVING:
+            severity = Severity.BUSY
+            until = installed.pending_deadline
         elif use.needs_attention:
             until = installed.served.end if installed.served and use.is_outdated else None
             conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
@@ -565,7 +568,3 @@ _MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}
 _MISSING_CERTIFICATE_STATES = {HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.DELETED, HostDeploymentStatus.GONE}
-_UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
-    HostDeploymentStatus.ARRIVING,
-    HostDeploymentStatus.UNSEEN,
-}
