@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.common.config import readers
+from acme_manager.common.config.address import join_host_port
 from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import EmbeddedConfig
 from acme_manager.common.config.flags import Flags
@@ -42,7 +43,7 @@ from acme_manager.common.config.secret_references import SecretReference
 from acme_manager.common.config.ui import UiConfig
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.errors import InvalidRequest, ValidationError
-from acme_manager.domain.certificates.names import clean_pasted_name, parse_identifier
+from acme_manager.domain.certificates.names import IdentifierType, clean_pasted_name, parse_identifier
 from acme_manager.domain.limits.ca_rate_limits import (
     RATE_LIMIT_PRESETS,
     CaRateLimits,
@@ -416,6 +417,19 @@ class TlsConfig:
         """True if the server orders its own certificate, which it does not if `cert_file` is set."""
         return bool(self.names and not self.cert_file)
 
+    @property
+    def server_name(self) -> str:
+        """The host in links to this server: the first DNS name without a wildcard, or else the first IP address."""
+        hosts = (name for name in self.names if not name.startswith("*"))
+        return min(hosts, key=lambda host: parse_identifier(host).type is IdentifierType.IP, default="")
+
+    def apply_server_name(self, url: str) -> str:
+        """Return a node's HTTPS URL with `server_name` as its host. The port stays."""
+        parts = urlsplit(url)
+        if parts.scheme != "https" or not self.server_name:
+            return url
+        return parts._replace(netloc=join_host_port(self.server_name, parts.port or 443).removesuffix(":443")).geturl()
+
     def with_flags(self, flags: Flags) -> TlsConfig:
         """Return these settings with the overrides from the command line."""
         settings = self
@@ -468,6 +482,8 @@ class Config:
     backup: BackupConfig = attrs.field(factory=BackupConfig)
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # process environment, then `.env`
     referenced_secrets: Mapping[SecretReference, str] = attrs.field(factory=dict, repr=False, eq=False)  # with values
+    config_file: str = attrs.field(default="config.yml", eq=False)  # as advice names the file
+    env_file: str = attrs.field(default="the server's environment", eq=False)  # the path, if `.env` exists
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys
     warnings: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
     exposed_files: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py

@@ -10,12 +10,14 @@ from typing import cast
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec.structs import replace
 from quart import current_app
 
 from acme_manager.common.errors import (
     InvalidRequest,
 )
 from acme_manager.common.portable.no_proxy import is_loopback
+from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.server.http_server.requests.request import (
@@ -72,6 +74,16 @@ def get_public_server_url() -> str:
     return current_services().settings.config.ui.external_url or f"{scheme}://{host}"
 
 
+def get_shareable_server_url() -> str:
+    """Return this server's URL for other people and hosts: with the server's name in place of an address."""
+    url = get_public_server_url()
+    config = current_services().settings.config
+    host = urlsplit(url).hostname or ""
+    if config.ui.external_url or current_request().is_proxied or not (is_ip_address(host) or is_loopback(host)):
+        return url
+    return config.tls.apply_server_name(url)
+
+
 def get_server_key_pin() -> str:
     """Return the pin of the key that this server presents at its public URL.
 
@@ -97,11 +109,13 @@ def current_server_endpoint() -> ServerEndpoint:
         tls is not None and tls.requires_client_certificate and not current_request().is_proxied
     )
     return ServerEndpoint(
-        url=get_public_server_url(), pin=get_server_key_pin(), requires_client_certificate=requires_client_certificate
+        url=get_shareable_server_url(),
+        pin=get_server_key_pin(),
+        requires_client_certificate=requires_client_certificate,
     )
 
 
-def require_https_endpoint() -> ServerEndpoint:
+def _require_https_endpoint() -> ServerEndpoint:
     """Return how hosts reach this server. Raises InvalidRequest without TLS: the network could alter the script."""
     endpoint = current_server_endpoint()
     if endpoint.url.startswith("http:") and not is_loopback(urlsplit(endpoint.url).hostname or ""):
@@ -111,6 +125,11 @@ def require_https_endpoint() -> ServerEndpoint:
             "proxy's https:// URL"
         )
     return endpoint
+
+
+def require_script_endpoint() -> ServerEndpoint:
+    """Return the endpoint for a script, with the address at which the host has just reached this server."""
+    return replace(_require_https_endpoint(), url=get_public_server_url())
 
 
 def build_install_command(code: InvitationCode, setup_flags: Sequence[str]) -> str:
@@ -135,5 +154,5 @@ def make_command_unattended(command: str) -> str:
 
 
 def _build_curl_command(path: str) -> str:
-    endpoint = require_https_endpoint()
+    endpoint = _require_https_endpoint()
     return f"curl {endpoint.curl_options} {quote(f'{endpoint.url}{path}')}{_PIPE_TO_SHELL}"

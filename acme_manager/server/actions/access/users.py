@@ -14,7 +14,7 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import API_KEY_ACTOR
 from acme_manager.domain.refs import ObjectKind, Ref, generate_uid
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.http_server.endpoint import get_public_server_url
+from acme_manager.server.http_server.endpoint import get_shareable_server_url
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.access.users.management import INVALID_LINK_MESSAGE, ActingAdministrator, UserStatus
 from acme_manager.server.services.access.users.store import User, UserRole
@@ -136,7 +136,7 @@ def _describe_user(user: User) -> UserResponse:
 
 
 def _describe_invitation(user: User, code: InvitationCode) -> UserInvitationResponse:
-    link = f"{get_public_server_url()}/ui/invitation?code={code.text}"
+    link = f"{get_shareable_server_url()}/ui/invitation?code={code.text}"
     warnings = []
     host = urlsplit(link).hostname or ""
     if is_local_host(host):

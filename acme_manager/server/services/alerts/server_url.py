@@ -14,11 +14,11 @@ from acme_manager.server.services.settings import Settings
 
 
 def server_url(settings: Settings, cluster: Cluster) -> str:
-    """Return `ui.external_url`, or else the URL that this node advertises; empty if neither is known."""
+    """Return `ui.external_url`, or else this node's URL with the server's name; empty if neither is known."""
     advertised = (
         str(node["url"]) for node in cluster.describe_members() if node["name"] == cluster.name and node.get("url")
     )
-    return settings.config.ui.external_url or next(advertised, "")
+    return settings.config.ui.external_url or settings.config.tls.apply_server_name(next(advertised, ""))
 
 
 @attrs.frozen(eq=False, repr=False)

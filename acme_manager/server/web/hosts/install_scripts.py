@@ -15,7 +15,7 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
 from acme_manager.server.actions.hosts.enrollment import find_invitation
-from acme_manager.server.http_server.endpoint import ServerEndpoint, require_https_endpoint
+from acme_manager.server.http_server.endpoint import ServerEndpoint, require_script_endpoint
 from acme_manager.server.http_server.openapi import Text, describe_route
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
@@ -33,7 +33,7 @@ async def script(code: str) -> Response:
     """
     current_request().credentials = (code,)
     try:
-        endpoint = require_https_endpoint()
+        endpoint = require_script_endpoint()
         certificate = current_services().hosts.enrollment.get_invited_certificate(
             await find_invitation(InvitationCode.parse(code).host_id)
         )
@@ -52,7 +52,7 @@ async def upgrade_script() -> Response:
     newer than the installed one, after verifying its SHA-256 checksum.
     """
     try:
-        return await _render_shell_script("upgrade.sh", require_https_endpoint())
+        return await _render_shell_script("upgrade.sh", require_script_endpoint())
     except AcmeManagerError as error:
         return _render_error_script(error)
 
