@@ -72,7 +72,7 @@ def alert_rules() -> str:
 
 def _render_rule_yaml(rule: AlertRule) -> str:
     entry = load_runbook_entries()[rule.runbook]
-    description = f"{rule.description} {entry.advice}"
+    description = f"{rule.description} {entry.with_files(None).advice}"
     lines = [
         *(f"# {line}" for line in textwrap.wrap(rule.comment, _COMMENT_COLUMNS)),
         f"- alert: {rule.alert}",
@@ -103,7 +103,7 @@ def render_runbooks_page() -> str:
 
 def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield _wrap_paragraph(entry.alert_advice)
+    yield _wrap_paragraph(entry.with_files(None).alert_advice)
     facts = []
     commands = dict.fromkeys(re.findall("'(acme-manager [^']+)'", adapt_advice_to_terminal(entry.alert_advice)))
     if commands:

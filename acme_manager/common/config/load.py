@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -269,13 +270,19 @@ class ConfigSources:
         allow = self.allow_unverified_plugins
         config = load_config(self.config_path, variables, allow_unverified_plugins=allow, strict=strict)
         return attrs.evolve(
-            config,
+            self.add_file_names(config),
             warnings=(*config.warnings, *self._find_env_file_warnings(file_variables)),
             exposed_files=(
                 *config.exposed_files,
                 *find_world_readable_secret_files(self._list_secret_files(config, file_variables), SERVICE_GROUP),
             ),
         )
+
+    def add_file_names(self, config: Config) -> Config:
+        """Return a configuration with the paths of its files, which advice names."""
+        if self.env_path is not None and os.path.lexists(self.env_path):
+            config = attrs.evolve(config, env_file=str(self.env_path.absolute()))
+        return attrs.evolve(config, config_file=str(self.config_path.absolute()))
 
     def _list_secret_files(
         self, config: Config, file_variables: dotenv.DotenvVariables | None

@@ -116,7 +116,14 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
-        alert = build_runbook_alert(alert.key, first.code, *names, reason=reason, for_owner=not reader.is_admin)
+        alert = build_runbook_alert(
+            alert.key,
+            first.code,
+            *names,
+            reason=reason,
+            for_owner=not reader.is_admin,
+            defining_files=first.defining_files,
+        )
     return replace(
         alert,
         severity=first.severity,
@@ -149,7 +156,7 @@ def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Ex
     sentences = [
         f"Affected: {names}." if names else "",
         f"Details are missing because of an internal error ({type(error).__name__}). Please report this as a bug.",
-        render_advice(first.code, is_admin=reader.is_admin),
+        render_advice(first.code, is_admin=reader.is_admin, defining_files=first.defining_files),
     ]
     detail = " ".join(filter(None, sentences))
     return Alert(key=first.group_key, severity=first.severity, title=title, detail=detail, runbook_key=first.code)

@@ -36,9 +36,9 @@ def explain_alert(alert: Alert) -> AlertExplanation:
     entry = find_runbook_entry(alert.runbook_key)
     candidates = (entry.alert_advice, entry.user_advice, entry.advice) if entry else ()
     advice = alert.fixes or next((text for text in candidates if text and alert.detail.endswith(text)), "")
-    if entry and entry.argument and not advice:
-        _, start, rest = alert.detail.partition(entry.advice.partition(entry.argument)[0])
-        advice = start + rest
+    for opening in entry.advice_openings if entry else ():
+        _, start, rest = alert.detail.partition(opening)
+        advice = advice or start + rest
     detail = alert.detail.removesuffix(advice).strip()
     cause, error = split_off_error(detail)
     return AlertExplanation(cause, error, advice)

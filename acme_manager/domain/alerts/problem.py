@@ -10,6 +10,7 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.health.condition import CertificateCondition
@@ -104,6 +105,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
     reason: str = ""  # precedes the runbook entry's advice
+    defining_files: DefiningFiles = NO_FILES  # selects the runbook entry's `file_advice`
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice
 

@@ -13,12 +13,25 @@ from functools import cache
 from importlib.resources import files
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.util.service_manager import adapt_server_commands
 
 MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""
 _NAME_PLACEHOLDER = "…"
+_ISSUER_FILE = "ISSUER_FILE"
+_DNS_FILE = "DNS_FILE"
+
+
+class DefiningFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The files that define the issuer and the DNS credentials of a problem. Empty for a stored entry."""
+
+    issuer: str = ""
+    dns_credentials: str = ""
+
+
+NO_FILES = DefiningFiles()
 
 
 class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -26,6 +39,7 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     title: str  # of the alert, with placeholders for names
     advice: str  # for administrators, or for everybody if there is no `user_advice`
+    file_advice: str = ""  # replaces `advice` if a file defines the object; contains ISSUER_FILE or DNS_FILE
     summary: str = ""  # the first sentence of an alert whose reason is a raw error
     argument: str = ""  # a word in the advice's commands, which an alert replaces with the first name in its title
     user_advice: str = ""  # for users who can't fix the cause themselves
@@ -54,6 +68,25 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def placeholder_count(self) -> int:
         """The number of names in the title."""
         return self.title.count(_NAME_PLACEHOLDER)
+
+    @property
+    def advice_openings(self) -> Sequence[str]:
+        """The start of each advice that has placeholders, up to the first placeholder."""
+        placeholder = re.compile("|".join(filter(None, (_ISSUER_FILE, _DNS_FILE, self.argument))))
+        return [placeholder.split(text)[0] for text in (self.advice, self.file_advice) if placeholder.search(text)]
+
+    def with_files(self, defining_files: DefiningFiles | None) -> RunbookEntry:
+        """Return the entry whose advice fits where the object is defined. None means that the object is unknown."""
+        if not self.file_advice:
+            return self
+        is_about_issuer = _ISSUER_FILE in self.file_advice
+        if defining_files is None:
+            condition = "config.yml defines the issuer" if is_about_issuer else "a file defines the credentials"
+            return replace(self, advice=f"{self.advice} If {condition}, make the change in that file instead.")
+        file = defining_files.issuer if is_about_issuer else defining_files.dns_credentials
+        if not file:
+            return self
+        return replace(self, advice=self.file_advice.replace(_ISSUER_FILE if is_about_issuer else _DNS_FILE, file))
 
     def format_title(self, *names: str) -> str:
         """Return the title, with the names in place of its placeholders. Surplus names are ignored."""
@@ -102,7 +135,9 @@ def get_runbook_entry(key: str) -> RunbookEntry:
     return entry
 
 
-def render_advice(key: str, *, is_admin: bool, specific_advice: str = "") -> str:
+def render_advice(
+    key: str, *, is_admin: bool, specific_advice: str = "", defining_files: DefiningFiles = NO_FILES
+) -> str:
     """Return what one reader should do about a problem with this runbook key, which may be empty or unknown.
 
     `specific_advice` replaces the entry's general advice for readers who can fix the problem.
@@ -112,7 +147,7 @@ def render_advice(key: str, *, is_admin: bool, specific_advice: str = "") -> str
         return specific_advice
     if entry.user_advice and not is_admin:
         return entry.user_advice
-    return specific_advice or entry.alert_advice
+    return specific_advice or entry.with_files(defining_files).alert_advice
 
 
 def build_runbook_link(key: str) -> str:

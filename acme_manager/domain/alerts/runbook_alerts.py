@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import get_runbook_entry, render_advice
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, get_runbook_entry, render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
 
@@ -17,6 +17,7 @@ def build_runbook_alert(
     reason: object = "",
     severity: Severity = Severity.WARN,
     for_owner: bool = False,
+    defining_files: DefiningFiles = NO_FILES,
     **alert_fields: Any,
 ) -> Alert:
     """Return an alert with the title and advice of a runbook entry.
@@ -28,7 +29,7 @@ def build_runbook_alert(
     cause = format_as_sentence(reason)
     if cause and entry.summary:
         cause = append_error(entry.summary, cause)
-    advice = render_advice(runbook_key, is_admin=not for_owner)
+    advice = render_advice(runbook_key, is_admin=not for_owner, defining_files=defining_files)
     if entry.argument and names:
         advice = advice.replace(entry.argument, names[0])
     detail = f"{cause} {advice}".strip()

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.domain.alerts.runbook import build_runbook_link, render_advice
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, build_runbook_link, render_advice
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.domain.deployments.assumed import ClientActivity, DownloadStatus
@@ -210,6 +210,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     renewal: RenewalState = EMPTY_RENEWAL_STATE  # of this exact certificate
     issuer: str = ""
     blocker: SettingsBlocker | None = None
+    defining_files: DefiningFiles = NO_FILES  # only needed after a failure, or with a blocker
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
     was_renewed: bool = False

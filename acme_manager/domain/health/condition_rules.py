@@ -12,7 +12,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from acme_manager.common.errors import LEADER_LOG_HINT
-from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.deployments.assumed import ClientActivity
 from acme_manager.domain.endpoints.state import EndpointEvidence
@@ -60,7 +60,9 @@ def select_condition(
     return replace(result, until=until, under_way=inputs.has_attempt_in_progress(now))
 
 
-def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> CertificateCondition | None:
+def evaluate_failed_request(
+    attempt: IssuanceAttempt, now: datetime, defining_files: DefiningFiles = NO_FILES
+) -> CertificateCondition | None:
     """Return the condition after a failed request, with or without a certificate; None if the failure is too old.
 
     A manual removal from storage counts too, because the certificate may have to be requested again.
@@ -75,7 +77,7 @@ def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> Certific
         sentence = f"The last request failed: {LEADER_LOG_HINT}"
         if attempt.error:
             sentence = _describe_failure("The last request failed.", runbook_key, attempt.issuer, attempt.error)
-        advice = _get_failed_request_advice(runbook_key)
+        advice = _get_failed_request_advice(runbook_key, defining_files)
     elif attempt.reason == REVOKE_AND_DELETE_REASON:
         sentence = "The last request failed: the revocation was interrupted because a node stopped"
         advice = "Revoke and delete the certificate again."
@@ -110,11 +112,12 @@ def _choose_runbook_key(specific_key: str, cause: str) -> str:
     return next((key for key in (specific_key, cause) if key in load_runbook_entries()), "")
 
 
-def _get_failed_request_advice(runbook_key: str) -> str:
+def _get_failed_request_advice(runbook_key: str, defining_files: DefiningFiles) -> str:
     """Return the advice for a failed request, which is not retried automatically."""
     entry = load_runbook_entries().get(runbook_key)
     if entry is None:
         return "Try again."
+    entry = entry.with_files(defining_files)
     if "try again" in entry.advice.lower():
         return entry.advice
     return f"{entry.advice} Then try again."
@@ -167,7 +170,7 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     advice = _RENEW_NOW_ADVICE
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
-        advice = load_runbook_entries()[runbook_key].advice
+        advice = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).advice
     summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
@@ -194,7 +197,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
         severity=Severity.BAD if due or inputs.disclosed else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
-        advice=load_runbook_entries()["no_issuer"].advice,
+        advice=load_runbook_entries()["no_issuer"].with_files(inputs.defining_files).advice,
         runbook_key="no_issuer",
     )
 
@@ -210,7 +213,7 @@ def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCon
         severity=Severity.BAD if is_due else Severity.WARN,
         sentence=append_error(UNRENEWABLE_SENTENCE, blocker.reason),
         remedy=ConditionRemedy.ISSUER if inputs.has_acme_client and remedy is ConditionRemedy.CHANGE else remedy,
-        advice=load_runbook_entries()[runbook_key].advice,
+        advice=load_runbook_entries()[runbook_key].with_files(inputs.defining_files).advice,
         runbook_key=runbook_key,
     )
 
@@ -446,7 +449,7 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
     if inputs.attempt is None or due or restored:
         return None
-    condition = evaluate_failed_request(inputs.attempt, now)
+    condition = evaluate_failed_request(inputs.attempt, now, inputs.defining_files)
     is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"
     if condition is None or not is_failed_edit or inputs.has_acme_client:
         return condition

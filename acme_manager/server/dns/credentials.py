@@ -82,7 +82,7 @@ def select_provider_bindings(
         if named_set.zones and not any(is_within_zone(name, zone) for zone in named_set.zones):
             reason = describe_missing_credentials(credential_sets, dns_challenge, name, owner)
             raise DnsCredentialsMissing(
-                f"{reason}; choose another dns_challenge, or edit their zones on the DNS providers page"
+                f"{reason}; choose another dns_challenge, or edit their zones {describe_where_to_edit(named_set)}"
             )
         return [DnsProviderBinding(named_set.provider, dns_challenge)]
     ranks = {
@@ -112,6 +112,11 @@ def select_provider_bindings(
         domain = name.removeprefix("_acme-challenge.")  # suggest what to type, instead of the record's name
         raise DnsCredentialsMissing(message + format_did_you_mean_domain([domain], usable_zones))
     return [DnsProviderBinding(dns_challenge)]
+
+
+def describe_where_to_edit(credentials: DnsCredentials) -> str:
+    """Return the end of an instruction to change a set of credentials."""
+    return "on the DNS providers page" if credentials.is_stored else "in config.yml"
 
 
 def describe_missing_credentials(

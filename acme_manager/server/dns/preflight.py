@@ -33,7 +33,7 @@ from acme_manager.server.dns.challenge import (
     build_txt_record_name,
     parse_txt_challenge_record,
 )
-from acme_manager.server.dns.credentials import DnsProviderBinding
+from acme_manager.server.dns.credentials import DnsProviderBinding, describe_where_to_edit
 from acme_manager.server.dns.foreign_values import (
     FOREIGN_VALUES_REMEDY,
     describe_foreign_values,
@@ -132,14 +132,19 @@ async def _check_providers_for_target(
     ]
 
 
-def _make_unusable_provider_finding(error: DnsFailed, credentials: str, record_name: str) -> PreflightResult:
+def _make_unusable_provider_finding(
+    factory: DnsSolverFactory, error: DnsFailed, credentials: str, record_name: str
+) -> PreflightResult:
     if error.cause == "unavailable":
         remedy = "check the DNS provider's address, and that the server can reach the provider"
         return PreflightResult(check=DNS_01_TYPE, ok=None, detail=str(error), remedy=remedy)
-    if credentials:
-        remedy = f"correct the DNS credentials '{credentials}' on the DNS providers page (needs administrator rights)"
+    entry = factory.get_credentials(credentials)
+    if entry is not None:
+        remedy = (
+            f"correct the DNS credentials '{credentials}' {describe_where_to_edit(entry)} (needs administrator rights)"
+        )
     else:
-        remedy = "correct the DNS provider's settings in the server's configuration (needs administrator rights)"
+        remedy = "correct the DNS provider's variables in the server's .env file (needs administrator rights)"
     domain = record_name.partition("_acme-challenge.")[2]
     return PreflightResult(
         check=DNS_01_TYPE,
@@ -157,7 +162,7 @@ async def _check_provider_hosts_zone(
     try:
         provider = await solver.get_provider_for_binding(binding, target)
     except DnsFailed as error:
-        return _make_unusable_provider_finding(error, binding.credentials, name)
+        return _make_unusable_provider_finding(factory, error, binding.credentials, name)
     zone = await factory.lookup.find_zone(target)
     missing = find_unregistered_domain(target, zone)
     if missing:
@@ -177,7 +182,7 @@ async def _check_provider_hosts_zone(
         hosted_zone = await provider.find_hosted_zone(target)
     except DnsFailed as error:
         if error.cause != "zone":
-            return _make_unusable_provider_finding(error, binding.credentials, name)
+            return _make_unusable_provider_finding(factory, error, binding.credentials, name)
         remedy = format_unhosted_zone_advice(name, zone)
         return PreflightResult(check=DNS_01_TYPE, ok=False, detail=f"{location}, but {error}", remedy=remedy)
     if hosted_zone != zone:

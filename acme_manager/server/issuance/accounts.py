@@ -380,7 +380,7 @@ class CaAccountManager:
             # Checked in advance, because a rejected registration would use up the EAB credentials.
             raise IssuanceFailed(
                 f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
-                "issuer's 'contact' on the Issuers page"
+                f"issuer's 'contact' {_describe_where_to_edit(self._config)}"
             )
         registration = messages.NewRegistration(
             terms_of_service_agreed=True,
@@ -489,6 +489,10 @@ def _advise_on_new_account(config: IssuerConfig) -> str:
     return "to register a new account, add a second issuer on the Issuers page, and move the certificates there"
 
 
+def _describe_where_to_edit(config: IssuerConfig) -> str:
+    return "on the Issuers page" if config.is_stored else IN_CONFIG_FILE_HINT
+
+
 def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | None) -> str:
     """Return advice on which issuer setting to change after an account error, or "" if there is none."""
     code = problem.code if problem else ""
@@ -498,7 +502,8 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
             return "get EAB credentials from the CA, and edit the issuer on the Issuers page"
         return f"get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' {IN_CONFIG_FILE_HINT}"
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
-        return "set the issuer's 'contact' on the Issuers page"  # without a contact, ZeroSSL reports an EAB error
+        # Without a contact, ZeroSSL reports an EAB error.
+        return f"set the issuer's 'contact' {_describe_where_to_edit(config)}"
     if config.eab and (code == _EAB_REQUIRED or _MENTIONS_BINDING.search(detail)):
         return "check the issuer's 'kid' and 'hmac', or get new EAB credentials from the CA"
     if _reports_closed_account(problem):

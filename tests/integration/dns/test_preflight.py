@@ -64,7 +64,7 @@ async def test_a_key_that_the_server_does_not_accept_is_found_without_writing(se
     assert "has a different secret or algorithm" in wrong_secret.detail
     assert (
         wrong_secret.remedy
-        == "correct the DNS provider's settings in the server's configuration (needs administrator rights)"
+        == "correct the DNS provider's variables in the server's .env file (needs administrator rights)"
     )
     (unknown,) = await run_preflight(server, "www.example.test", RFC2136_TSIG_KEY="other.")
     assert unknown.ok is False

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound, RequestEntityTooLarge, RequestTimeout
 
 from acme_manager.common import errors
-from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.alerts.runbook import DefiningFiles, load_runbook_entries
 from acme_manager.domain.orders.causes import classify_issuance_error
 
 _SEE_DETAIL = "`detail` gives the reason."
@@ -324,7 +324,7 @@ _MALFORMED_ORDER_KIND = HttpProblemKind(
 ALL_PROBLEM_KINDS = (*PROBLEM_KINDS.values(), _MALFORMED_ORDER_KIND)
 
 
-def get_problem_kind(error: BaseException) -> HttpProblemKind:
+def get_problem_kind(error: BaseException, defining_files: DefiningFiles | None = None) -> HttpProblemKind:
     """Return the problem kind of an error's class, or of its nearest base class.
 
     If the error or its cause has its own runbook entry, the remedy comes from that entry.
@@ -341,7 +341,9 @@ def get_problem_kind(error: BaseException) -> HttpProblemKind:
     if isinstance(error, errors.DnsFailed | errors.IssuanceFailed) and not isinstance(error, errors.RevocationFailed):
         cause = classify_issuance_error(error)
         runbook_key = cause.runbook_key or ("" if type(error) is errors.IssuanceFailed else cause.name)
+    if kind is PROBLEM_KINDS[errors.IssuerUnavailable]:
+        runbook_key = runbook_key or "ca_unavailable"
     if runbook_key:
-        entry = load_runbook_entries()[runbook_key]
+        entry = load_runbook_entries()[runbook_key].with_files(defining_files)
         return replace(kind, remedy=entry.combined_advice, admin_remedy=entry.advice)
     return kind

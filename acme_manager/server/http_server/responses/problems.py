@@ -24,6 +24,7 @@ from acme_manager.domain.limits.sizes import truncate_keeping_final_link, trunca
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.server.http_server.requests.request import ApiRequest, current_services, redact_request_credentials
 from acme_manager.server.http_server.responses.problem_kinds import PROBLEM_KINDS, HttpProblemKind, get_problem_kind
+from acme_manager.server.services.issuers.defining_files import find_installation_files
 
 _log = structlog.get_logger(__name__)
 
@@ -72,7 +73,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
 def build_problem_response(error: BaseException, request: ApiRequest) -> Response:
     """Return the response to a failed request. Unexpected errors are logged here, once, and not shown."""
     error = flatten_exception_group(error)[0]
-    kind = get_problem_kind(error)
+    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
     if kind is PROBLEM_KINDS[Exception]:
         _log.error(
             "request failed unexpectedly; please report this as a bug", request_id=request.request_id, exc_info=error

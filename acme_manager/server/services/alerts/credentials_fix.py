@@ -13,6 +13,7 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.dns.challenge import is_within_zone, split_challenge_type_and_provider
+from acme_manager.server.dns.credentials import get_environment_provider_name
 from acme_manager.server.services.alerts.system import SystemAlertContext
 
 
@@ -71,7 +72,11 @@ def build_credentials_link(config: Config, zone: str, provider: str) -> Fix | No
         if credentials.name == provider or (provider in {AUTO, credentials.provider} and zone in credentials.zones):
             url = build_page_url("dns-credentials-edit", edited=credentials.name)
             return Fix(url, f"Edit the credentials {credentials.name}") if credentials.is_stored else None
-    if config.common.issuers_from_file_only:
+    environment_providers = {
+        get_environment_provider_name(issuer.dns_challenge, config.dns_credentials)
+        for issuer in config.issuers.values()
+    }
+    if config.common.issuers_from_file_only or (provider and provider in environment_providers):
         return None
     url = build_page_url("dns-credentials-edit", provider=provider, zones=zone)
     return Fix(url, "Add credentials for this zone")

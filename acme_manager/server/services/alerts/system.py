@@ -39,6 +39,7 @@ from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
 from acme_manager.server.services.collections.damage import list_damaged_paths
+from acme_manager.server.services.issuers.defining_files import find_credentials_files, find_issuer_files
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.server.services.issuers.renewability_monitor import RenewabilityMonitor
@@ -175,7 +176,8 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield the failed health checks of issuers, and their warnings."""
     for name, finding in context.issuer_findings.all().items():
         subject = build_issuer_subject(name, Visibility.EVERYONE)
-        problem = partial(Problem, subject=subject, names=(name,), fix=Fix("issuers"))
+        files = find_issuer_files(context.settings.config, name)
+        problem = partial(Problem, subject=subject, names=(name,), fix=Fix("issuers"), defining_files=files)
         if not finding.ok:
             code = _issuer_runbook_key(context.settings.issuers.get(name), finding)
             summary = f"This issuer can't issue or renew certificates.{_describe_failover(context, name)}"
@@ -225,6 +227,7 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
             ),
             silence_parts=tuple(failures) if can_store_parts else (),
             fix=_build_credentials_fix(context, name),
+            defining_files=find_credentials_files(context.settings.config, [name]),
         )
 
 

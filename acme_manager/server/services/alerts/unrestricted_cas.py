@@ -13,6 +13,7 @@ from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.alerts.node_state import NodeState
+from acme_manager.server.services.issuers.defining_files import find_issuer_files
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 UNRESTRICTED_CA_ALERT_PREFIX = "unrestricted CA "
@@ -50,6 +51,7 @@ async def find_unrestricted_cas(state: NodeState) -> list[Problem]:
                     subject=Subject(ref=Ref(kind=ObjectKind.ISSUER, name=issuer)),
                     names=(issuer,),
                     reason=details,
+                    defining_files=find_issuer_files(deps.settings.config, issuer),
                     fix=Fix("tokens"),
                 )
             )

@@ -19,6 +19,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEven
 from acme_manager.common.util.paging import KeyedRow, is_after
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.alerts.forecast import NEVER
+from acme_manager.domain.alerts.runbook import NO_FILES
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.endpoints.state import EndpointEvidence
@@ -290,12 +291,17 @@ class CatalogueRowCache:
         hosts = _OWN_CERTIFICATE_HOSTS if is_server_certificate(certificate) else deployments.hosts_by_status
         has_outdated_hosts = any(use.is_outdated for use in hosts)
         is_paused = self.plans.is_paused(certificate)
+        renewal = self.state.get_renewal_state(certificate)
+        blocker = None if is_paused else self.renewability.find_blocker(certificate)
+        attempt = self.attempts.get(certificate.id.key)
+        needs_advice = renewal.error or blocker or (attempt and attempt.error)
         return ConditionInputs(
             validity=get_validity_period(certificate),
             plan=self.plans.plan_renewal_or_none(certificate, now),
-            renewal=self.state.get_renewal_state(certificate),
+            renewal=renewal,
             issuer=requirements.move_to or certificate.next_issuer,
-            blocker=None if is_paused else self.renewability.find_blocker(certificate),
+            blocker=blocker,
+            defining_files=self.renewability.find_defining_files(certificate) if needs_advice else NO_FILES,
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,
             is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
@@ -322,7 +328,7 @@ class CatalogueRowCache:
             endpoint_evidence=self.health.endpoint_verifier(certificate),
             downloads=self._downloads.list_statuses(certificate, now),
             client_activity=self._acme_orders.judge(certificate, now),
-            attempt=self.attempts.get(certificate.id.key),
+            attempt=attempt,
         )
 
     def list_visible_rows(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
@@ -638,7 +644,11 @@ class CertificateCatalogue:
             key=lambda work: work.attempt.began,
             reverse=True,
         )
-        return [replace(work, condition=evaluate_failed_request(work.attempt, now)) for work in failed[:limit]]
+        find_files = self._rows.renewability.find_defining_files
+        return [
+            replace(work, condition=evaluate_failed_request(work.attempt, now, find_files(work.attempt.request)))
+            for work in failed[:limit]
+        ]
 
     def _list_running_attempts(self, access: CertificateAccessFilter, now: datetime) -> list[IssuanceAttemptEntry]:
         running = (

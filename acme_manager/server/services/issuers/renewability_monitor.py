@@ -13,10 +13,12 @@ from acme_manager.common.config.model import Config
 from acme_manager.common.errors import DnsFailed
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.health.condition import BlockingSetting, SettingsBlocker
 from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.services.issuers.defining_files import find_order_files
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability import RenewabilityRule, RenewalOutlook
 from acme_manager.server.services.issuers.solvers import DnsChallengeMethods
@@ -76,6 +78,13 @@ class RenewabilityMonitor:
     def evaluate(self, certificate: Certificate) -> RenewalOutlook:
         """Return the outlook of a certificate's next renewal with the settings in use."""
         return self.current_rule.evaluate(certificate, self._state.get_renewal_issuer(certificate))
+
+    def find_defining_files(self, certificate: Certificate | None) -> DefiningFiles:
+        """Return the files that define the issuer and the DNS credentials of a certificate or a recorded request."""
+        if certificate is None:
+            return NO_FILES
+        issuer_name = self._state.get_renewal_issuer(certificate)
+        return find_order_files(self._settings.config, issuer_name, self.evaluate(certificate))
 
     def find_blocker(self, certificate: Certificate) -> SettingsBlocker | None:
         """Return what blocks a certificate's renewal. If DNS later changes the result, the listeners are called."""

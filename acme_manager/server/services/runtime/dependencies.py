@@ -65,7 +65,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
         return cls(
             flags=flags,
             sources=sources,
-            settings=Settings(config),
+            settings=Settings(sources.add_file_names(config)),
             registry=registry,
             clock=clock,
             plugins=plugins,

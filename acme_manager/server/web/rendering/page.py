@@ -41,6 +41,7 @@ from acme_manager.server.http_server.requests.request import (
 )
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
+from acme_manager.server.services.issuers.defining_files import find_installation_files
 from acme_manager.server.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.menu import build_navigation, get_manual_link
@@ -187,7 +188,7 @@ class ConfirmationRequired(InputRejected):
 
 def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
-    kind = get_problem_kind(error)
+    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
     title = kind.title
     remedy = kind.render_remedy(is_admin=current_request().is_from_admin)
     if isinstance(error, StillStarting):
