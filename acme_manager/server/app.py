@@ -68,6 +68,7 @@ from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.backup.status import has_daily_backups
 from acme_manager.server.services.collections.registry import CollectionRegistry
+from acme_manager.server.services.issuer_settings.wiring import register_initial_entries_import
 from acme_manager.server.services.issuers.issuers import IssuerPool, IssuerRegistry
 from acme_manager.server.services.issuers.solvers import (
     BuiltinHttpSolver,
@@ -423,6 +424,7 @@ async def _register_reconfiguration(
     """Register the components that follow the stored issuers, and those that follow the configuration files."""
     budgets = ConfigSubscriber(services.limits.budgets.reconfigure)
     services.issuer_settings.store.components += (budgets, issuer_pool, tls_subscriber)
+    register_initial_entries_import(deps, services.issuer_settings, services.audit)
     # Storage comes last, because preparing storage logs in.
     components = (
         deps.solvers,

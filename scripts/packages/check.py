@@ -42,11 +42,10 @@ done
 # Replacements for the CAs that the manual names.
 _CA_REPLACEMENTS = {
     "-ca=letsencrypt-staging": "-ca=https://localhost:14000/dir -ca-bundle=/srv/ca.pem",
-    "-ca=letsencrypt": "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem",
 }
 # Answers to the prompts of `init`: the contact address, then the defaults.
 INIT_ANSWERS = ("me@example.test", "", "", "", "", "")
-_MAX_TYPED_COMMANDS = 6  # from an empty host to a working HTTPS site
+_MAX_TYPED_COMMANDS = 4  # from an empty host to a working HTTPS site
 _PAGE = "docs/getting-started/lets-encrypt-nginx.md"
 _VISIT = (
     "curl -fsk https://127.0.0.1:{ca}/roots/0 >/srv/ca-root && curl -fsS --cacert /srv/ca-root https://www.example.com/"
@@ -62,7 +61,7 @@ with open("/var/lib/dpkg/lock-frontend", "w") as file:
 
 # Simulates a user of the web UI: logs in, requests a certificate, gets the install command, waits and renews.
 _WEB_UI_SCRIPT = r"""
-import html, http.cookiejar, re, ssl, sys, time, urllib.parse, urllib.request
+import html, http.cookiejar, re, ssl, sys, time, urllib.error, urllib.parse, urllib.request
 key, step, certificate = sys.argv[1], sys.argv[2], "me/public/www.example.com"
 cookies = urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar())
 itself = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())
@@ -82,20 +81,25 @@ def wait(page, text):
 send("login", secret=key)
 names = {"owner": "me", "issuer": "public", "domain": "www.example.com"}
 if step == "line":
+    wait("issuers", "name=public")
     send("certificate-request", **names)
     wait("certificates", "www.example.com")
     print(re.search("<pre[^>]*>(curl .*?)</pre>", send("host-add", certificate=certificate))[1])
 elif step == "wildcard":
     send("certificate-request", **names | {"issuer": "dns", "domain": "*.example.com"})
     wait("certificates", "*.example.com")
+elif step == "production":
+    issuer = {"edited": "public", "ca": "other", "contact": "me@example.test", "challenge": "http:builtin"}
+    issuer |= {"ca_dir_url": "https://localhost:14100/dir", "ca_bundle": open("/srv/ca.pem").read()}
+    try:
+        send("issuer-edit", form="issuer-edit?edited=public", **issuer)
+    except urllib.error.HTTPError as confirmation:  # the server can't tell that the first CA is a staging CA
+        digest = re.search("name=.confirmed_impact. value=.([0-9a-f]+)", confirmation.read().decode())[1]
+        send("issuer-edit", form="issuer-edit?edited=public", confirmed_impact=digest, **issuer)
+    wait("issuer-edit?edited=public", issuer["ca_dir_url"])
 elif step == "renew":
     details = "certificate?" + urllib.parse.urlencode(names)
-    # The server can't tell that the first CA stands for a staging CA, so the change of the CA needs a confirmation.
-    confirmation = send("certificate-renew", form=details, **names)
-    if "uses another directory URL" not in confirmation:
-        sys.exit(f"the renewal does not warn about the other CA:\n{confirmation}")
-    digest = re.search("name=.confirmed_impact. value=.([0-9a-f]+)", confirmation)[1]
-    send("certificate-renew", form=details, confirmed_impact=digest, **names)
+    send("certificate-renew", form=details, **names)
 else:
     wait("host-add?certificate=" + certificate, "installed \u00b7 serving")
 """
@@ -208,14 +212,14 @@ def check_package_lifecycle(root: Path) -> None:
     (root / "etc/apt/sources.list.d/acme-manager.list").write_text("deb [trusted=yes] file:/srv/release ./\n")
     (root / "etc/hosts").write_text("127.0.0.1 localhost www.example.com\n::1 www.example.com\n")
     (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
-    install, init, *production_ca_commands = read_tutorial_commands()
+    install, init = read_tutorial_commands()
     with boot_container(root, check_glibc.MOUNT_OPTION) as system:
         print_build_step("install")
         if init.partition(" -")[0] not in system.type(install, ""):
             raise Failed("a new installation does not say what comes next")
         check_fresh_installation(system, "acme-manager-server", "acme-manager")
         print_build_step("configure")
-        key = check_initial_setup(system, init, production_ca_commands)
+        key = check_initial_setup(system, init)
         print_build_step("run the agent on the oldest glibc")
         check_glibc.check_agent_on_oldest_glibc(system)
         print_build_step("use the programs that ship with it")
@@ -228,7 +232,7 @@ def check_package_lifecycle(root: Path) -> None:
 
 
 def read_tutorial_commands() -> Sequence[str]:
-    """Return the tutorial's commands: install, set up, and switch to a production CA."""
+    """Return the tutorial's commands: install, and set up."""
     text = "".join(block.text for block in blocks(_PAGE) if (block.language, block.run) == ("bash", "tested"))
     for documented, replacement in {"_amd64": f"_{images.get_native_architecture()}", **_CA_REPLACEMENTS}.items():
         text = text.replace(documented, replacement)
@@ -251,7 +255,7 @@ def check_fresh_installation(system: DebianContainer, program: str, unit: str) -
     system.run(f"systemd-analyze verify {unit}.service acme-manager-backup.timer")
 
 
-def check_initial_setup(system: DebianContainer, init: str, real: Sequence[str]) -> str:
+def check_initial_setup(system: DebianContainer, init: str) -> str:
     """Follow the tutorial from `init` to a working HTTPS site, and return the API key.
 
     Also checks that an invalid configuration fails the start with a reason.
@@ -277,8 +281,7 @@ def check_initial_setup(system: DebianContainer, init: str, real: Sequence[str])
     system.type(line.replace("sudo ", ""), "")  # confirms the prompt to change nginx's files
     system.expect(_VISIT.format(ca=15000), "Welcome to nginx")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} wait")
-    for command in real:
-        system.type(command)
+    system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} production")
     if len(system.typed) > _MAX_TYPED_COMMANDS:
         raise Failed(f"that are too many commands: {system.typed}")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} renew")

@@ -38,7 +38,7 @@ END
 chmod 755 /usr/local/bin/update-dns
 timeout 60 sh -c 'until dig +short www.example.com | grep 127; do sleep 0.2; done'
 """
-_CA = "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem -issuer=dns"
+_CA = "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem -issuer=dns -contact=me@example.test"
 _VARIABLES = "-variables=- <<< EXEC_PATH=/usr/local/bin/update-dns"
 
 # `nas`, the destination of the manual: another address of this host, with a web server and an SSH server.

@@ -126,7 +126,7 @@ def create_signed_repository(folder: Path) -> None:
 def check_initial_setup(system: DebianContainer) -> None:
     """Check that the agent gets a certificate after `init`."""
     system.run(CA)
-    _, init, *_ = read_tutorial_commands()
+    _, init = read_tutorial_commands()
     output = system.type(init, *INIT_ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None:

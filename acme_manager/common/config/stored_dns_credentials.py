@@ -140,13 +140,13 @@ def _read_fields(
                 values[field.name] = current[field.name]
             continue
         try:
-            _check_value(field, values[field.name])
+            check_field_value(field, values[field.name])
         except ValueError as error:
             errors.append(ValidationError(location, f"{field.name} {error}"))
     return values
 
 
-def _check_value(field: DnsProviderField, value: str) -> None:
+def check_field_value(field: DnsProviderField, value: str) -> None:
     """Raise ValueError for an invalid value. The message never contains the value."""
     max_bytes = _MAX_MULTILINE_BYTES if field.multiline else MAX_TEXT_BYTES
     if not value:

@@ -6,7 +6,7 @@ import os
 import secrets
 import sys
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from shlex import quote
@@ -28,6 +28,7 @@ from acme_manager.common.cli.prompts import (
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
 from acme_manager.common.config.model import VAULT_PKI, Config, Flags, VaultConfig
+from acme_manager.common.config.stored_entries import with_stored_entries
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.config.yaml_text import format_block_yaml, set_yaml_value
 from acme_manager.common.errors import AcmeManagerError, make_flag_error, make_setting_error
@@ -43,11 +44,20 @@ from acme_manager.server.cli.dns_commands import check_provider
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, print_config_changes
 from acme_manager.server.cli.installation.api_key import add_api_key_to_config, generate_api_key
 from acme_manager.server.cli.installation.init_next_steps import format_next_steps
-from acme_manager.server.cli.installation.init_questions import EMBEDDED, InitFlags, InitQuestionnaire, Settings
+from acme_manager.server.cli.installation.init_questions import (
+    EMBEDDED,
+    ChallengeAnswers,
+    InitFlags,
+    InitQuestionnaire,
+    Settings,
+)
+from acme_manager.server.cli.installation.init_stored_entries import build_initial_entries
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.http01.external_store import HTTP01
 from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, check_http01_reachability
 from acme_manager.server.ring.settings import list_remote_member_hosts
+from acme_manager.server.services.issuer_settings.initial_entries import locate_initial_entries, write_initial_entries
+from acme_manager.server.services.issuer_settings.record import IssuerSettingsRecord
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
 from acme_manager.server.setup.backup_folders import is_backup_timer_enabled
 from acme_manager.server.setup.installed_config import load_installed_config
@@ -64,6 +74,15 @@ should use it ({manual})."""
 _CA_CHANGED_NOTICE = """\
 Existing certificates of the issuer {name} stay with the previous CA until they are renewed. To replace them now, use
 "Renew now" on a certificate's page, or "Bulk operations" in the web UI."""
+_STORED_ENTRIES_NOTICE = """
+At its first start, the server moves your issuers and any DNS credentials into its storage, and deletes
+{path}. From then on, change them in the web UI or with acme-manager."""
+_FILE_ENTRIES_NOTICE = """
+The web UI has no form for this DNS provider or its variables. To change the credentials, edit {env}.
+To change the issuer, edit {config}."""
+_FIRST_FILE_ISSUER_NOTICE = (
+    "Issuers in config.yml are read-only in the web UI, and override stored issuers that have the same name."
+)
 _CHALLENGE_KEYS = ("dns_challenge", "http_challenge", "http_challenge_config")
 
 
@@ -94,22 +113,29 @@ def _create_or_update_installation(flags: InitFlags) -> int:
     flags.reject_conflicts_with_no_issuer()
     places.require_writable()
     flags.require_replaceable_key_file()
-    writer = ServerConfigWriter(
-        places, InitQuestionnaire(flags, SettingPrompter(variables=load_environment_with_file(flags.variables)))
-    )
-    if not places.config.exists():
-        if writer.questions.dialogue.is_interactive:
+    dialogue = SettingPrompter(variables=load_environment_with_file(flags.variables))
+    is_new = not places.config.exists()
+    prefers_storage = is_new and dialogue.is_interactive and not flags.defines_issuers_in_files
+    writer = ServerConfigWriter(places, InitQuestionnaire(flags, dialogue, prefers_storage))
+    if is_new:
+        if dialogue.is_interactive:
             print(
                 f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept the "
                 "default answer shown in [brackets]."
             )
-        issuer_name = writer.create_installation()
+        issuer_name, entries = writer.create_installation()
         if flags.dry_run:
             return 0
-        checks_passed = writer.verify_installation(issuer_name, is_new=True)
+        can_start = writer.verify_installation(issuer_name, is_new=True)
+        # Stored credentials are corrected in the running server.
+        checks_passed = can_start and writer.verify_stored_credentials(entries)
         start_answer = "yes" if flags.start else ""
-        is_running = checks_passed and offer_to_start_service(places, writer.questions.dialogue, start_answer)
-        print(format_next_steps(places, is_running=is_running or (checks_passed and flags.serve)))
+        is_running = can_start and offer_to_start_service(places, dialogue, start_answer)
+        print(
+            format_next_steps(
+                places, has_issuer=not flags.no_issuer, is_running=is_running or (checks_passed and flags.serve)
+            )
+        )
     elif flags.requests_changes or flags.storage or load_installed_config(places).admin_lockout_error:
         issuer_name = writer.update_installation()
         if flags.dry_run:
@@ -120,6 +146,8 @@ def _create_or_update_installation(flags: InitFlags) -> int:
             f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
         )
         print(f"To rotate the admin API key: acme-manager-server api-key{places.path_flags_suffix}")
+        if os.path.lexists(locate_initial_entries(places)):
+            print(f"To finish the setup, start the server: {places.format_start_command()}")
         return 0
     return 0 if checks_passed else 1
 
@@ -135,16 +163,16 @@ class ServerConfigWriter:
     questions: InitQuestionnaire
     _planned_files: dict[Path, bytes] = attrs.field(factory=dict, init=False)  # in the order of writing
 
-    def create_installation(self) -> str:
-        """Write the files of a new installation, and return the name of its first issuer, if any."""
+    def create_installation(self) -> tuple[str, IssuerSettingsRecord]:
+        """Write a new installation. Return the first issuer in `config.yml`, if any, and the entries for storage."""
         places = self.places
         questions = self.questions
-        contact, acme_issuers, variables = self._ask_first_acme_issuer()
+        contact, acme_issuers, challenge = self._ask_first_acme_issuer()
         storage = questions.ask_storage_settings(places)
         private_issuers: Mapping[str, Settings] = {}
         if not questions.flags.no_issuer:
             private_issuers = questions.ask_private_ca_issuers(storage, is_required=not acme_issuers)
-        issuers = {**acme_issuers, **private_issuers}
+        issuers, entries = self._place_issuers({**acme_issuers, **private_issuers}, challenge)
         names = questions.ask_server_dns_names()
         api_key, key_hash = generate_api_key()
         common = {
@@ -161,7 +189,7 @@ class ServerConfigWriter:
             *([{"backup": _choose_backup_settings(places)}] if EMBEDDED in storage else []),
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
-        self._append_env_variables(variables)
+        self._append_env_variables(challenge.variables)
         if EMBEDDED in storage and not places.storage_secret_file.exists():
             self._planned_files[places.storage_secret_file] = f"{_generate_base64_secret()}\n".encode()
         header = _CONFIG_HEADER.format(
@@ -169,27 +197,52 @@ class ServerConfigWriter:
         )
         self._plan_config("", "\n".join((header, *map(format_block_yaml, sections))))
         if questions.flags.dry_run:
+            if entries.issuers:
+                print(describe_file_write(locate_initial_entries(places)))
             self._print_dry_run("", creates_api_key=True)
         else:
-            with self._reveal_admin_key_on_success(api_key):
-                self._write_planned_files()
-                print(f"\nWritten: {self._format_planned_paths()}")
-                self._print_secret_files_notice()
+            self._write_new_installation(entries, api_key)
             _print_restricted_issuers_notice(private_issuers)
-        return next(iter(issuers), "")
+        return next(iter(issuers), ""), entries
 
-    def _ask_first_acme_issuer(self) -> tuple[str, dict[str, Settings], dict[str, str]]:
-        """Return the contact address, the issuer by name (none without an ACME CA), and the variables for `.env`."""
+    def _place_issuers(
+        self, issuers: Mapping[str, Settings], challenge: ChallengeAnswers
+    ) -> tuple[dict[str, Settings], IssuerSettingsRecord]:
+        """Return the issuers for `config.yml`, and the entries for storage. Only one of the two has issuers."""
+        if self.questions.prefers_storage and not challenge.reads_credentials_from_env:
+            return {}, build_initial_entries(issuers, challenge.credentials)
+        file_issuers = {name: self._copy_ca_bundle(name, settings) for name, settings in issuers.items()}
+        return file_issuers, IssuerSettingsRecord()
+
+    def _write_new_installation(self, entries: IssuerSettingsRecord, api_key: str) -> None:
+        """Write all files. `config.yml` is last, so a server never starts with a part of the answers."""
+        places = self.places
+        entries_file = locate_initial_entries(places)
+        with self._reveal_admin_key_on_success(api_key):
+            if os.path.lexists(entries_file):  # from an interrupted run
+                entries_file.unlink()
+            if entries.issuers:
+                write_initial_entries(entries_file, entries)
+            self._write_planned_files()
+            print(f"\nWritten: {self._format_planned_paths()}")
+            self._print_secret_files_notice()
+        if entries.issuers:
+            print(_STORED_ENTRIES_NOTICE.format(path=entries_file))
+        elif self.questions.prefers_storage:
+            print(_FILE_ENTRIES_NOTICE.format(env=places.env, config=places.config))
+
+    def _ask_first_acme_issuer(self) -> tuple[str, dict[str, Settings], ChallengeAnswers]:
+        """Return the contact address, the issuer by name (none without an ACME CA), and the issuer's challenge."""
         questions = self.questions
         if questions.flags.no_issuer or questions.is_private_ca_only():
-            return questions.flags.contact, {}, {}
+            return questions.flags.contact, {}, ChallengeAnswers()
         questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
         contact = questions.ask_contact_email()
-        issuer_name, ca_settings = self._ask_ca_and_copy_bundle({})
+        issuer_name, ca_settings = questions.ask_ca_settings({})
         if not ca_settings:
-            return contact["contact"], {}, {}
-        challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
-        return contact["contact"], {issuer_name: {**ca_settings, **contact, **challenge}}, variables
+            return contact["contact"], {}, ChallengeAnswers()
+        challenge = questions.ask_challenge_settings(self.places.read_env_variables())
+        return contact["contact"], {issuer_name: {**ca_settings, **contact, **challenge.settings}}, challenge
 
     def _plan_config(self, old_text: str, new_text: str) -> None:
         """Plan to write the secret files, and then `config.yml` if its text changes."""
@@ -243,6 +296,7 @@ class ServerConfigWriter:
             issuer_name, text, variables = self._apply_issuer_flags(text)
             self._append_env_variables(variables)
         private_issuers = _find_missing_private_issuers(flags, config)
+        _check_first_file_issuers(config, {issuer_name, *private_issuers} - {""})
         for issuer, settings in private_issuers.items():
             text = set_yaml_value(text, ("issuer", issuer), settings)
         if (flags.tls or names) and not config.tls.is_enabled:
@@ -304,7 +358,11 @@ class ServerConfigWriter:
         acme_names = [name for name, issuer in issuers.items() if "role" not in (issuer or {})] or list(issuers)
         name = self.questions.get_issuer_name_from_flags() or (acme_names[0] if len(acme_names) == 1 else "")
         if not (issuers or self.questions.flags.ca):
-            raise make_flag_error("-ca", "is missing: config.yml has no issuer to change, so name the CA to add")
+            raise make_flag_error(
+                "-ca",
+                "is missing: config.yml has no issuer to change, so name the CA to add. To change a stored issuer or "
+                "stored DNS credentials, use the web UI, 'acme-manager issuer update' or 'acme-manager dns update'",
+            )
         if not name:
             raise make_flag_error("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
         configured_issuers = [issuer for issuer in issuers.values() if issuer]
@@ -333,7 +391,7 @@ class ServerConfigWriter:
         settings = Settings()
         variables = dict[str, str]()
         if flags.ca or flags.ca_bundle or flags.eab_kid:
-            settings |= self._ask_ca_and_copy_bundle(current)[1]
+            settings |= self._copy_ca_bundle(*questions.ask_ca_settings(current))
         if flags.contact or not (current or inherited["contact"]):
             settings |= questions.ask_contact_email()
         elif not current:
@@ -350,25 +408,22 @@ class ServerConfigWriter:
                 f"To use another method, run: {change_command}"
             )
         elif flags.challenge or not current:
-            challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
-            settings |= {key: "" for key in ("dns_challenge", "http_challenge") if current.get(key)} | challenge
+            answers = questions.ask_challenge_settings(self.places.read_env_variables())
+            settings |= {key: "" for key in ("dns_challenge", "http_challenge") if current.get(key)} | answers.settings
+            variables = answers.variables
         elif flags.variables and current.get("dns_challenge"):
             variables = questions.collect_new_provider_variables(
                 str(current["dns_challenge"]), self.places.read_env_variables()
             )
         return settings, variables
 
-    def _ask_ca_and_copy_bundle(self, current: Mapping[str, object]) -> tuple[str, Settings]:
-        """Ask for the CA, and return the issuer name and settings.
-
-        The CA bundle is copied to the configuration directory, because the server may be unable to read it elsewhere.
-        """
-        name, settings = self.questions.ask_ca_settings(current)
-        bundle = settings.get("ca_bundle")
-        if bundle:
-            settings["ca_bundle"] = str(self.places.config_dir / f"{name}.pem")
-            self._planned_files[Path(settings["ca_bundle"])] = Path(bundle).read_bytes()
-        return name, settings
+    def _copy_ca_bundle(self, issuer_name: str, settings: Settings) -> Settings:
+        """Plan to copy an issuer's CA bundle to where the server can read it, and return the new settings."""
+        if not settings.get("ca_bundle"):
+            return settings
+        copy = self.places.config_dir / f"{issuer_name}.pem"
+        self._planned_files[copy] = Path(settings["ca_bundle"]).read_bytes()
+        return settings | {"ca_bundle": str(copy)}
 
     def _append_env_variables(self, variables: Mapping[str, str]) -> None:
         """Add variables to `.env`."""
@@ -403,6 +458,21 @@ class ServerConfigWriter:
                 f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {retry}"
             )
             return False
+        return True
+
+    def verify_stored_credentials(self, entries: IssuerSettingsRecord) -> bool:
+        """Test the DNS credentials that the server will store. Return False if the test fails."""
+        flags = self.questions.flags
+        if not flags.check:
+            return True
+        config = with_stored_entries(load_installed_config(self.places), entries.build_entries())
+        for name, credentials in entries.dns_credentials.items():
+            print()
+            try:
+                trio.run(check_provider, config, Flags(), f"{name}:{flags.domain or credentials.zones[0]}")
+            except AcmeManagerError as error:
+                print(f"\n{error}\nStart the server, and correct the credentials '{name}' on the DNS providers page.")
+                return False
         return True
 
     def _choose_dns_test_domain(self, config: Config, *, is_new: bool) -> str:
@@ -471,6 +541,25 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
     return missing
 
 
+def _check_first_file_issuers(config: Config, new_names: Collection[str]) -> None:
+    """Explain what the first issuers in `config.yml` change. Raises ConfigInvalid if the file would become invalid."""
+    if config.issuers or not new_names:
+        return
+    references = {
+        "tls.issuer": config.tls.issuer,
+        "acme_server.issuer": config.acme_server.issuer,
+        "acme_server.certificate_issuer": config.acme_server.certificate_issuer,
+    }
+    for setting, name in references.items():
+        if name and name not in new_names:
+            raise make_setting_error(
+                setting,
+                f"names the stored issuer '{name}', so config.yml can't have issuers. Nothing was changed: add the "
+                "new issuer in the web UI, or with 'acme-manager issuer create'",
+            )
+    print(_FIRST_FILE_ISSUER_NOTICE)
+
+
 def _print_restricted_issuers_notice(issuers: Mapping[str, Settings]) -> None:
     if issuers:
         print(
@@ -498,17 +587,18 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
     """Print what the CA will find on port 80 of each name, if the issuer uses the built-in HTTP-01 responder.
 
     Raises ConfigInvalid if a name leads to another server. The server orders a certificate as soon as the names are
-    configured, and failed orders count towards the CA's rate limits.
+    configured, and failed orders count towards the CA's rate limits. The challenge of a stored issuer is unknown here,
+    so such a name only causes a warning.
     """
     issuer = config.issuers.get(config.tls.issuer or next(iter(config.issuers), ""))
-    if issuer is None or issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN:
+    if issuer is not None and (issuer.dns_challenge or issuer.http_challenge != STORED_BUILTIN):
         return
     lookup = DnsLookup(config.dns)
     identifiers = list(map(parse_identifier, names))
     # Stored DNS credentials are known only to the running server.
     dns_hint = "If the server has DNS credentials for all names, it uses DNS-01 instead"
     for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
-        if result.ok is False:
+        if result.ok is False and issuer is not None:
             raise make_flag_error(
                 "-names",
                 f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false. "

@@ -7,11 +7,13 @@ from contextlib import suppress
 
 import attrs
 
+from acme_manager.common.config.dns_provider_forms import DNS_PROVIDER_FORMS, DnsProviderForm
 from acme_manager.common.config.model import DnsConfig
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.providers import DnsProviderInfo
 from acme_manager.server.dns.registry import DnsProviderRegistry
+from acme_manager.server.services.issuer_settings.validation import can_run_form
 
 DNS_VARIABLE_PREFIX = "ACME_MANAGER_DNS_"
 
@@ -43,6 +45,16 @@ class SelectedDnsProvider:
             for name, value in environ.items()
             if value and (name in names or name.startswith(DNS_VARIABLE_PREFIX))
         }
+
+    def find_form(self, env_file: Mapping[str, str], environ: Mapping[str, str]) -> DnsProviderForm | None:
+        """Return the form for new stored credentials, unless variables configure the provider in another way."""
+        form = DNS_PROVIDER_FORMS.get(self.name)
+        provider = next((info for info in self.registry.list_providers() if info.name == self.name), None)
+        if form is None or provider is None or provider.source == "lexicon" or not can_run_form(provider, form):
+            return None
+        other_names = self.filter_relevant_variables(environ).keys() - {field.name for field in form.fields}
+        other_names |= self.filter_relevant_variables(env_file).keys()
+        return form if all(name.startswith(DNS_VARIABLE_PREFIX) for name in other_names) else None
 
     def list_optional_variables(self) -> list[str]:
         """Return the variables that may be needed although the provider doesn't require them, except timing settings.

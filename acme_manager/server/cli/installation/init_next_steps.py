@@ -52,13 +52,14 @@ A restore needs that secret and one backup file. The daily backups are on this d
 """
 _SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
-for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}"""
+for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}
+Do that before you add hosts. Otherwise, agents use this IP address, and lose contact if the address changes."""
 _CERTIFICATE_PENDING_NOTICE = (
     "The browser will show a certificate warning until the CA has issued the server's certificate."
 )
 
 
-def format_next_steps(places: ServerInstallationPaths, *, is_running: bool) -> str:
+def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_running: bool) -> str:
     """Return the instructions that follow the setup. They depend on whether the server is already running."""
     config = load_installed_config(places)
     tls = config.tls
@@ -75,11 +76,9 @@ def format_next_steps(places: ServerInstallationPaths, *, is_running: bool) -> s
         else "",
         flags=places.path_flags_suffix,
         first_step="Request your first certificate there."
-        if config.issuers
+        if has_issuer
         else "Add an issuer, and request a certificate.",
-        address=join_host_port(
-            next((name for name in tls.names if not name.startswith("*")), detect_local_address()), 8989
-        ),
+        address=join_host_port(tls.server_name or detect_local_address(), 8989),
         warning=_CERTIFICATE_PENDING_NOTICE
         if tls.names
         else _SELF_SIGNED_NOTICE.format(flags=places.path_flags_suffix),

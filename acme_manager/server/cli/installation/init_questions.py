@@ -23,7 +23,8 @@ from acme_manager.common.cli.prompts import (
 from acme_manager.common.config import readers
 from acme_manager.common.config.flag_types import flag
 from acme_manager.common.config.known_cas import KNOWN_CAS
-from acme_manager.common.config.model import VAULT_PKI, IssuerConfig, read_server_names
+from acme_manager.common.config.model import AUTO, VAULT_PKI, IssuerConfig, read_server_names
+from acme_manager.common.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.common.errors import (
     IN_CONFIG_FILE_HINT,
     ConfigInvalid,
@@ -37,8 +38,10 @@ from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.orders.http_challenge import BUILTIN
 from acme_manager.server.cli.dns_commands import build_dns_provider_registry
 from acme_manager.server.cli.installation.init_dns_provider import DNS_VARIABLE_PREFIX, SelectedDnsProvider
+from acme_manager.server.cli.installation.init_stored_entries import ask_dns_credentials
 from acme_manager.server.embedded_storage.program import find_openbao_binary
 from acme_manager.server.issuance.client import ca_requires_eab
+from acme_manager.server.services.issuer_settings.validation import check_new_issuer_name
 
 Settings = dict[str, Any]
 HTTP_01 = "http-01"
@@ -127,7 +130,8 @@ class InitFlags(NewKeyFlags):
     names: str = flag(
         "names",
         "",
-        "Comma-separated DNS names of this server. The server orders its own TLS certificate for them.",
+        "Comma-separated DNS names of this server. The server orders its own TLS certificate for them, and uses the "
+        "first name in links and install commands.",
     )
     tls: bool = flag("tls", False, "Enable TLS in an existing installation. Plain HTTP requests keep working.")
     heartbeat: bool = flag(
@@ -199,6 +203,12 @@ class InitFlags(NewKeyFlags):
         }
 
     @property
+    def defines_issuers_in_files(self) -> bool:
+        """Whether the flags leave no question about the issuer, or ask for a configuration in files."""
+        answers_all = all((self.contact, self.ca, self.challenge)) or self.declines_acme_ca or self.no_issuer
+        return answers_all or self.secret_files or bool(self.variables)
+
+    @property
     def has_issuer_flags(self) -> bool:
         """Whether any flag concerns an ACME issuer."""
         if self.declines_acme_ca or self.no_issuer:
@@ -210,16 +220,31 @@ class InitFlags(NewKeyFlags):
 
 
 @attrs.frozen(eq=False, repr=False)
+class ChallengeAnswers:
+    """An issuer's challenge `settings`, the `variables` to add to `.env`, and the DNS `credentials` to store."""
+
+    settings: Settings = attrs.field(factory=dict)
+    variables: dict[str, str] = attrs.field(factory=dict)
+    credentials: DnsCredentialsParams | None = None
+
+    @property
+    def reads_credentials_from_env(self) -> bool:
+        """Whether the DNS provider is configured in `.env`, which only an issuer in `config.yml` can use."""
+        return "dns_challenge" in self.settings and self.credentials is None
+
+
+@attrs.frozen(eq=False, repr=False)
 class InitQuestionnaire:
     """Asks the questions of `init`, skipping each question that a flag answers."""
 
     flags: InitFlags
     dialogue: SettingPrompter
+    prefers_storage: bool  # for issuers and DNS credentials, instead of files
 
     def get_issuer_name_from_flags(self) -> str:
         """Return the issuer name from -issuer or -ca, or an empty string if neither is set. Raises ConfigInvalid."""
         if self.flags.issuer:
-            return parse_flag_value("-issuer", _validate_issuer_name, self.flags.issuer)
+            return parse_flag_value("-issuer", self._validate_issuer_name, self.flags.issuer)
         return (
             parse_flag_value("-ca", lambda text: derive_issuer_name(parse_ca_directory_url(text)), self.flags.ca)
             if self.flags.ca
@@ -244,7 +269,7 @@ class InitQuestionnaire:
         question = "Contact email address for your account at the CA"
         return {
             "contact": self.dialogue.ask_setting(
-                "-contact", question, _validate_email_address, answer=self.flags.contact
+                "-contact", question, self._validate_email_address, answer=self.flags.contact
             )
         }
 
@@ -291,7 +316,7 @@ class InitQuestionnaire:
             name = self.flags.issuer or prompt_until_valid(
                 "-issuer",
                 "Issuer name for this CA, used in API requests and in the web UI",
-                _validate_issuer_name,
+                self._validate_issuer_name,
                 name,
             )
         try:
@@ -318,8 +343,8 @@ class InitQuestionnaire:
             "hmac": self.dialogue.ask_setting("EAB_HMAC", "EAB HMAC key from the CA's portal", readers.read_base64url),
         }
 
-    def ask_challenge_settings(self, existing_variables: Mapping[str, str]) -> tuple[Settings, dict[str, str]]:
-        """Ask for the challenge type, and return its settings and the variables to add to `existing_variables`."""
+    def ask_challenge_settings(self, existing_variables: Mapping[str, str]) -> ChallengeAnswers:
+        """Ask for the challenge type and the DNS credentials. `existing_variables` are those in `.env`."""
         registry = build_dns_provider_registry()
         question = (
             "How should the CA validate your domains? http-01, or your DNS provider, such as cloudflare, ovh or rfc2136"
@@ -345,12 +370,17 @@ class InitQuestionnaire:
                 "Configuration examples for nginx, Apache, HAProxy and Caddy are in "
                 f"{locate_manual_page('certificates/http-01.md')}."
             )
-            return {"http_challenge": BUILTIN}, proxy_variables
+            return ChallengeAnswers({"http_challenge": BUILTIN}, proxy_variables)
         new_variables = {
             name: value
             for name, value in provider.filter_relevant_variables(provided_variables).items()
             if name not in existing_variables
         }
+        form = provider.find_form(existing_variables, provided_variables) if self.prefers_storage else None
+        if form is not None:
+            credentials = ask_dns_credentials(provider, form, self.dialogue)
+            lookup_variables = {name: value for name, value in new_variables.items() if name not in credentials.fields}
+            return ChallengeAnswers({"dns_challenge": AUTO}, proxy_variables | lookup_variables, credentials)
         new_variables |= self._ask_missing_provider_variables(provider, {**existing_variables, **new_variables})
         if provider.list_optional_variables() and not provider.filter_relevant_variables(
             {**existing_variables, **new_variables}
@@ -359,7 +389,7 @@ class InitQuestionnaire:
                 f"{provider.name} has no credentials yet. In .env, set the variables that your authentication method "
                 f"needs: {', '.join(provider.list_optional_variables())}"
             )
-        return {"dns_challenge": provider.name}, proxy_variables | new_variables
+        return ChallengeAnswers({"dns_challenge": provider.name}, proxy_variables | new_variables)
 
     def collect_new_provider_variables(self, provider: str, existing_variables: Mapping[str, str]) -> dict[str, str]:
         """Return the provider's variables from -variables that are not set yet. Print the names of conflicting ones."""
@@ -483,8 +513,8 @@ class InitQuestionnaire:
     def ask_server_dns_names(self) -> Sequence[str]:
         """Ask for the DNS names of this server. The answer may be empty."""
         question = (
-            "DNS name of this server, such as acme.example.com. The server orders its own TLS certificate for this name"
-            " (Enter: none)"
+            "DNS name of this server, such as acme.example.com. The server orders its own TLS certificate for this "
+            "name, and uses the name in links and install commands (Enter: none)"
         )
 
         def parse_dns_names(text: str) -> Sequence[str]:
@@ -507,14 +537,15 @@ class InitQuestionnaire:
         )
         return self.dialogue.ask_setting("-domain", question, str, answer=self.flags.domain, default="")
 
+    def _validate_issuer_name(self, text: str) -> str:
+        if re.search(r"[\s/]", text):
+            raise ValueError("must not contain spaces or slashes, because the issuer name is used in URLs")
+        if self.prefers_storage:
+            check_new_issuer_name(text)
+        return text
 
-def _validate_issuer_name(text: str) -> str:
-    if re.search(r"[\s/]", text):
-        raise ValueError("must not contain spaces or slashes, because the issuer name is used in URLs")
-    return text
-
-
-def _validate_email_address(text: str) -> str:
-    if "@" not in text:
-        raise ValueError("must be an email address")
-    return text
+    def _validate_email_address(self, text: str) -> str:
+        is_storable = IssuerConfig(name="", contact=text).has_valid_contacts
+        if "@" not in text or (self.prefers_storage and not is_storable):
+            raise ValueError("must be an email address")
+        return text

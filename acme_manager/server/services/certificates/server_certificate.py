@@ -37,6 +37,7 @@ _log = structlog.get_logger(__name__)
 _SERVER_KEY_PREFIX = f"{SERVER_OWNER}/"
 _ORDER_BACKOFF = Backoff(2.0, 300.0, growth_factor=5.0)  # after a failure other than a rejection by the CA
 _ASSUMED_VALIDITY_SECONDS = 1.0  # there is no certificate yet, so retry as often as `backoff` allows
+_FIRST_ISSUER_TIMEOUT_SECONDS = 5.0  # a new server stores the issuers from `init` right after its election
 _LOAD_RETRY_SECONDS = 5.0  # after a storage failure
 
 
@@ -110,6 +111,9 @@ class ManagedServerCertificate:
 
         Never returns. Regular renewals are left to the renewal scheduler.
         """
+        with trio.move_on_after(_FIRST_ISSUER_TIMEOUT_SECONDS):
+            while not self.settings.issuers:
+                await self._order_wakeup.wait()
         delays = iter(_ORDER_BACKOFF)
         failures = 0
         try:

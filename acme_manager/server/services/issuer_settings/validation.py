@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.cluster import formats
 from acme_manager.server.dns.challenge import split_challenge_type_and_provider
 from acme_manager.server.dns.credentials import DnsProviderReference
-from acme_manager.server.dns.providers import ProviderSupportTier
+from acme_manager.server.dns.providers import DnsProviderInfo, ProviderSupportTier
 from acme_manager.server.dns.registry import validate_new_credentials
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.server.services.issuers.private_ca_roles import ROLES
@@ -53,9 +53,7 @@ class IssuerSettingsValidator:
         forms = []
         for name, form in DNS_PROVIDER_FORMS.items():
             provider = providers.get(name)
-            if provider is None or provider.extra or provider.tier is ProviderSupportTier.OWN:
-                continue
-            if not {field.name for field in form.fields} <= set(provider.variables):
+            if provider is None or not can_run_form(provider, form):
                 continue
             if provider.source != "lexicon":
                 forms.append(form)
@@ -73,8 +71,7 @@ class IssuerSettingsValidator:
         """Return the issuer as it would be stored. The issuer may refer to planned entries, which don't exist yet."""
         stored = self._store.record.issuers
         self._require_storable(name, stored, without_stored_entries(self._config).issuers)
-        if name.lower() == IMPORTED_ISSUER:
-            raise InvalidRequest(f"the name '{name}' is reserved for imported certificates: choose another", "name")
+        _reject_reserved_issuer_name(name)
         issuer = normalize_issuer(params, stored.get(name))
         errors = [*self._check_private_ca(issuer), *self._check_fallbacks(name, issuer, planned_issuers)]
         if (
@@ -117,6 +114,10 @@ class IssuerSettingsValidator:
             )
         return credentials
 
+    def is_issuer_in_file(self, name: str) -> bool:
+        """Return True if `config.yml` defines an issuer with this name."""
+        return name in without_stored_entries(self._config).issuers
+
     def require_default_issuer_support(self) -> None:
         """Check that this installation can store the choice of a default issuer."""
         if self._config.common.issuers_from_file_only:
@@ -148,10 +149,7 @@ class IssuerSettingsValidator:
             )
         if name in stored_names:
             return
-        if not _NAME_PATTERN.fullmatch(name):
-            raise InvalidRequest(
-                "the name must have 1 to 63 letters, digits, '.', '_' and '-', and begin with a letter or digit", "name"
-            )
+        _check_name_syntax(name)
         for other_name in (*stored_names, *file_names):
             if other_name.lower() == name.lower():
                 raise InvalidRequest(f"the name differs from '{other_name}' only in case: choose another name", "name")
@@ -192,6 +190,31 @@ class IssuerSettingsValidator:
                     "restricted",
                     f"'{name}' is a fallback of the unrestricted issuer '{other.name}': change that issuer first",
                 )
+
+
+def can_run_form(provider: DnsProviderInfo, form: DnsProviderForm) -> bool:
+    """Return True if a provider is installed, is not a user's plugin, and knows all fields of a form."""
+    if provider.extra or provider.tier is ProviderSupportTier.OWN:
+        return False
+    return {field.name for field in form.fields} <= set(provider.variables)
+
+
+def check_new_issuer_name(name: str) -> None:
+    """Raise InvalidRequest if no stored issuer can have this name."""
+    _check_name_syntax(name)
+    _reject_reserved_issuer_name(name)
+
+
+def _check_name_syntax(name: str) -> None:
+    if not _NAME_PATTERN.fullmatch(name):
+        raise InvalidRequest(
+            "the name must have 1 to 63 letters, digits, '.', '_' and '-', and begin with a letter or digit", "name"
+        )
+
+
+def _reject_reserved_issuer_name(name: str) -> None:
+    if name.lower() == IMPORTED_ISSUER:
+        raise InvalidRequest(f"the name '{name}' is reserved for imported certificates: choose another", "name")
 
 
 def build_read_only_error(name: str) -> Conflict:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 
+from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.relations import Relation
 from acme_manager.server.dns.credentials import is_reserved_for_owner
+from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.server.services.issuer_settings.change_impact import (
@@ -14,6 +17,7 @@ from acme_manager.server.services.issuer_settings.change_impact import (
     list_credentials_references,
     list_issuer_references,
 )
+from acme_manager.server.services.issuer_settings.initial_entries import InitialEntriesImporter, locate_initial_entries
 from acme_manager.server.services.issuer_settings.service import IssuerSettingsService
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.server.services.issuer_settings.validation import IssuerSettingsValidator
@@ -21,7 +25,18 @@ from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _IDENTITIES_INTERVAL_SECONDS = 60.0  # a run accesses storage only after a change
+_IMPORT_RETRY_SECONDS = 10.0
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
+
+
+def register_initial_entries_import(deps: NodeDeps, service: IssuerSettingsService, audit: AuditLog) -> None:
+    """Let the leader store the entries that `init` has left on this node, if there are any."""
+    context = deps.context
+    config_path = str(context.sources.config_path.absolute())
+    path = locate_initial_entries(ServerInstallationPaths.from_flags(config_path, context.flags.env_config_path))
+    if os.path.lexists(path):
+        importer = InitialEntriesImporter(path=path, store=service.store, validator=service.validator, audit=audit)
+        deps.tasks.on_leader.add_periodic_worker(_IMPORT_RETRY_SECONDS, "initial issuers", importer.import_entries)
 
 
 def build_issuer_settings_service(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import json
 import os
 import re
 import sys
@@ -11,11 +12,14 @@ from collections.abc import Callable
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
+from unittest.mock import patch
 
 import pytest
 import yaml
 
+from acme_manager.common.cli.prompts import is_secret_variable
 from acme_manager.common.config import dotenv
+from acme_manager.common.config.dns_provider_forms import DNS_PROVIDER_FORMS
 from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.server.cli import main as server
@@ -50,6 +54,10 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 
 def content() -> dict[str, dict[str, dict[str, str]]]:
     return yaml.safe_load(Path("config.yml").read_text())
+
+
+def initial_entries():
+    return json.loads(Path("initial-issuers.json").read_text())
 
 
 def test_unattended_failure_announces_no_files(run: Run) -> None:
@@ -97,18 +105,65 @@ def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypat
 def test_prompt_is_repeated_until_the_answer_is_valid(run: Run) -> None:
     code, output = run(
         *VAULT,
-        answers=("me", "me@example.com", "letsencrytp", "", "clouflare", "cloudflare", "", "token", "none"),
+        answers=(
+            "me",
+            "me@example.com",
+            "letsencrytp",
+            "",
+            "clouflare",
+            "cloudflare",
+            "",
+            "token",
+            "not/a/zone",
+            "example.com",
+            "none",
+        ),
     )
     assert code == 0, output
     assert "did you mean 'letsencrypt'?" in output
     assert "did you mean 'cloudflare'?" in output
-    assert content()["issuer"]["letsencrypt"]["dns_challenge"] == "cloudflare"
-    assert dotenv.read_dotenv(Path(".env")) == {"CLOUDFLARE_DNS_API_TOKEN": "token"}
+    assert initial_entries()["issuers"]["letsencrypt"]["dns_challenge"] == "auto"
+    assert initial_entries()["dns_credentials"]["cloudflare-dns"]["fields"] == {"CLOUDFLARE_DNS_API_TOKEN": "token"}
+    assert Path("initial-issuers.json").stat().st_mode & 0o777 == 0o600
+    assert "issuer" not in content()
+    assert not Path(".env").exists()
+
+
+def test_secret_fields_of_forms_are_not_echoed() -> None:
+    fields = [field for form in DNS_PROVIDER_FORMS.values() for field in form.fields]
+    assert all(is_secret_variable(field.name) for field in fields if field.secret and not field.multiline)
+
+
+def test_interrupted_run_leaves_no_installation_and_no_stale_answers(run: Run) -> None:
+    with patch.object(init, "write_config_file_atomically", side_effect=KeyboardInterrupt):
+        assert run(*VAULT, answers=("me@example.com", "", "", ""))[0] != 0
+    assert not Path("config.yml").exists()
+    assert run(*VAULT, "-contact=me@example.com", "-ca=letsencrypt", "-challenge=http-01", answers=("",))[0] == 0
+    assert list(content()["issuer"]) == ["letsencrypt"]
+    assert not Path("initial-issuers.json").exists()
+
+
+def test_second_run_keeps_the_answers_and_references_to_them(run: Run) -> None:
+    run("-check=false", answers=("me@example.com", "", "", "", "", ""))
+    assert "To finish the setup, start the server" in run()[1]
+    assert "acme-manager issuer update" in run("-challenge=ovh")[1]
+    Path("config.yml").write_text(Path("config.yml").read_text().replace("\ntls:", "\ntls:\n  issuer: letsencrypt"))
+    assert "names the stored issuer" in run("-private-ca")[1]
+    assert "issuer" not in content()
+    assert initial_entries()["default_issuer"] == "letsencrypt"
+
+
+def test_variables_without_a_form_field_keep_the_provider_in_files(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RFC2136_NAMESERVER", "127.0.0.1")
+    monkeypatch.setenv("RFC2136_TTL", "30")
+    _, output = run(*VAULT, answers=("me@example.com", "", "rfc2136", ""))
+    assert f"To change the credentials, edit {Path('.env').absolute()}" in output
+    assert content()["issuer"]["letsencrypt"]["dns_challenge"] == "rfc2136"
 
 
 def test_user_selects_which_provider_variables_to_set(run: Run) -> None:
     answers = ("me@example.com", "", "azuredns", "AZURE_TENANT", "AZURE_TENANT_ID AZURE_CLIENT_SECRET", "t", "c", "")
-    code, output = run(*VAULT, answers=answers)
+    code, output = run(*VAULT, "-secret-files", answers=answers)
     assert code == 0, output
     assert "did you mean 'AZURE_TENANT_ID'?" in output
     assert dotenv.read_dotenv(Path(".env")) == {"AZURE_TENANT_ID": "t", "AZURE_CLIENT_SECRET": "c"}
@@ -308,7 +363,7 @@ def test_server_name_is_checked_for_reachability_before_the_next_steps(
 
 def test_tsig_algorithm_defaults_to_that_of_bind(run: Run) -> None:
     answers = ("me@example.com", "", "rfc2136", "192.0.2.1", "me", "c2VjcmV0", "", "", "")
-    code, output = run(*VAULT, answers=answers)
+    code, output = run(*VAULT, "-secret-files", answers=answers)
     assert code == 0, output
     assert dotenv.read_dotenv(Path(".env"))["RFC2136_TSIG_ALGORITHM"] == "hmac-sha256"
 
@@ -368,7 +423,12 @@ def test_service_is_started_and_the_login_url_is_printed(
 
 
 def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
-    assert run("-check=false", answers=("me@example.com", "", "", "", "yes", ""))[0] == 0
+    assert (
+        run(
+            "-check=false", "-contact=me@example.com", "-ca=letsencrypt", "-challenge=http-01", answers=("", "yes", "")
+        )[0]
+        == 0
+    )
     prompted_config, text = content(), Path("config.yml").read_text()
     assert prompted_config["issuer"].keys() == {"letsencrypt", "private-server", "private-client"}
     Path("config.yml").write_text(text[: text.index("  private-server:")] + text[text.index("\nstorage:") :])
@@ -406,7 +466,7 @@ def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None
 def test_answering_none_for_the_ca_creates_only_a_private_ca(run):
     code, output = run("-check=false", answers=("me@example.com", "None", "", ""))
     assert code == 0, output
-    assert list(content()["issuer"]) == ["private-server", "private-client"]
+    assert list(initial_entries()["issuers"]) == ["private-server", "private-client"]
 
 
 def test_installation_without_an_issuer_can_be_changed_later(run: Run) -> None:
