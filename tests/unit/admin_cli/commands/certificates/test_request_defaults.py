@@ -22,6 +22,7 @@ from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.api.issuers.issuer_settings import send
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import certificate_params
 from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
@@ -89,7 +90,7 @@ async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
         assert "test failed" not in await site.run("dns list")
 
         get_provider.side_effect = DnsFailed("the secret was rejected", cause="credentials")
-        assert "'org' with 'acme-manager dns update'" in await site.run(f"certificate renew {DOMAIN} --dry-run", 4)
+        assert "'org' in config.yml" in await site.run(f"certificate renew {DOMAIN} --dry-run", 4)
         browser = await administrator(site.api)
         page = await browser.get(EDIT_PAGE.replace("-update", ""))
         page = await browser.submit(page.form("certificate-renew-check"))
@@ -99,6 +100,7 @@ async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
         await site.run(f"certificate renew {DOMAIN} --dry-run")
         assert "test failed" in await site.run("dns list")
         assert "The DNS credentials org don't work" in await site.run("status", 4)
+        assert "edit config.yml" in str(await send(site.api, "GET /alerts", 200))
         assert set(site.api.services.issuer_settings.dns_status.get_failures_by_zone("org")) == {"example.org"}
 
 
