@@ -37,7 +37,7 @@ class TargetSetupQuery(CertificateLookupQuery, frozen=True, kw_only=True):
 
 
 class TargetQuestionResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A question that the install command asks on the host, unless `-FLAG=VALUE` is appended to the command.
+    """A value that the install command may ask for on the host, unless `-FLAG=VALUE` is appended to the command.
 
     The flag of a `secret` takes the path of a file.
     """

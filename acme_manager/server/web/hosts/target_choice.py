@@ -43,7 +43,7 @@ def list_target_sections() -> Sequence[TargetSection]:
     return [
         TargetSection("On a Linux host", load_targets(TargetGroup.LOCAL)),
         TargetSection("On another system", [target for target in remote_targets if not target.acmesh_hook]),
-        TargetSection("NAS, firewalls and appliances", appliances, is_collapsed=True),
+        TargetSection("NAS, appliances and more", appliances, is_collapsed=True),
         TargetSection("With its own ACME client", load_targets(TargetGroup.ACME), is_collapsed=True),
         _build_manual_section(),
     ]
