@@ -47,6 +47,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "POST /api/v1/certificate": _NEW | {"owner": OWNER},
     "PUT /api/v1/certificate": _EXISTING | {"owner": OWNER},
     "/enrollments": _EXISTING | {"owner": OWNER},
+    "/targets/setup": _EXISTING | {"owner": OWNER},
     "/lock-out": {"owner": OWNER, "host": "host0.example", "preview": True},
     "/search": {"q": "host"},
     "/events": {"wait": 0},
