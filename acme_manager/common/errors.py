@@ -177,6 +177,19 @@ class DnsCredentialsReserved(InvalidRequest):
         )
 
 
+class AddressesUnconfirmed(InvalidRequest):
+    """The server checks `devices` only if the administrator repeats the request, and confirms their LAN `addresses`."""
+
+    def __init__(self, devices: str, addresses: Sequence[str]) -> None:
+        super().__init__(
+            f"the server checks a device on the LAN only after your confirmation: {devices}. To confirm, list the IP "
+            "addresses in 'confirmed_addresses'",
+            "confirmed_addresses",
+        )
+        self.devices = devices
+        self.addresses = addresses
+
+
 def raise_validation_errors(validation_errors: Sequence[ValidationError]) -> None:
     """Raise InvalidRequest if there are validation errors. The first error provides the message."""
     if validation_errors:

@@ -8,6 +8,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from acme_manager.admin_cli.address_confirmation import (
+    omit_empty_confirmation,
+)
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.declarative.changes import Change
@@ -240,7 +243,8 @@ def _change_endpoint(client: ApiClient, change: Change) -> None:
         assert change.existing is not None
         client.delete(build_path("endpoints", change.existing.record["id"]))
     else:
-        client.request("POST", "/endpoints", body=build_request_body(ENDPOINT, change.settings), is_repeatable=True)
+        body = omit_empty_confirmation(build_request_body(ENDPOINT, change.settings))
+        client.request("POST", "/endpoints", body=body, is_repeatable=True)
 
 
 def _issue_token_secret(client: ApiClient, change: Change) -> str:

@@ -263,6 +263,11 @@ ENDPOINT = Kind(
             ValueType.BOOLEAN,
             "Accept a certificate that is self-signed, from an unknown CA, or for other names.",
         ),
+        Field(
+            "confirmed_addresses",
+            ValueType.LIST,
+            "The LAN addresses at which an administrator lets the server check the endpoint. Empty: unchanged.",
+        ),
     ),
 )
 

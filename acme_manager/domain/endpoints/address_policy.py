@@ -28,6 +28,8 @@ _FORBIDDEN_NETWORKS = tuple(
         ),
     )
 )
+# Private networks (RFC 1918), the shared address space that VPNs use (RFC 6598), and unique local addresses (RFC 4193).
+_LAN_NETWORKS = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")))
 _IPV6_GLOBAL_UNICAST = IPv6Network("2000::/3")
 _NAT64 = IPv6Network("64:ff9b::/96")
 # Protocol assignments with Teredo, and 6to4. `is_global` depends on the Python version for these networks.
@@ -47,8 +49,7 @@ class AddressPolicy(msgspec.Struct, frozen=True, kw_only=True):
         The text omits the address, which would tell users what an internal name resolves to.
         """
         destination = _find_destination(address)
-        has_zone = isinstance(address, IPv6Address) and address.scope_id is not None
-        if has_zone or any(destination in network for network in _FORBIDDEN_NETWORKS):
+        if _is_forbidden(address):
             return "link-local, multicast, unspecified and cloud metadata addresses are never checked"
         if any(destination in network for network in self.networks):
             return ""
@@ -67,6 +68,17 @@ LOOPBACK_ONLY = AddressPolicy(
 def is_forbidden_network(network: IpNetwork) -> bool:
     """Return True if no policy can allow any address of a network."""
     return any(network[0] in forbidden and network[-1] in forbidden for forbidden in _FORBIDDEN_NETWORKS)
+
+
+def is_lan_address(address: IpAddress) -> bool:
+    """Return True for an address in a private network, which an administrator can confirm for an endpoint."""
+    return not _is_forbidden(address) and any(address in network for network in _LAN_NETWORKS)
+
+
+def _is_forbidden(address: IpAddress) -> bool:
+    has_zone = isinstance(address, IPv6Address) and address.scope_id is not None
+    destination = _find_destination(address)
+    return has_zone or any(destination in network for network in _FORBIDDEN_NETWORKS)
 
 
 def _find_destination(address: IpAddress) -> IpAddress:

@@ -11,7 +11,7 @@ from acme_manager.domain.access.filter import ServedName
 from acme_manager.domain.certificates.titles import build_page_url
 
 HTTPS_PORT = 443
-CHANGEABLE_FIELDS = ("starttls", "certificate", "allow_untrusted")
+CHANGEABLE_FIELDS = ("starttls", "certificate", "allow_untrusted", "confirmed_addresses")
 """All other settings identify an endpoint."""
 
 
@@ -26,6 +26,8 @@ class EndpointParams:
     - `agent`: the owner's host whose agent checks the endpoint; empty for checks by the server.
     - `certificate`: the ID of the owner's managed certificate that the endpoint must serve.
     - `allow_untrusted`: accept a certificate that is self-signed, from an unknown CA, or for other names.
+    - `confirmed_addresses`: the LAN addresses at which an administrator lets the server check this endpoint. An empty
+      list keeps the addresses that were confirmed earlier.
     """
 
     owner: str = ""
@@ -35,6 +37,7 @@ class EndpointParams:
     agent: str = ""
     certificate: str = ""
     allow_untrusted: bool = False
+    confirmed_addresses: tuple[str, ...] = ()
 
 
 class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -48,6 +51,7 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     agent: str = ""
     certificate: str = ""
     allow_untrusted: bool = False
+    confirmed_addresses: tuple[str, ...] = ()
 
     @property
     def id(self) -> str:

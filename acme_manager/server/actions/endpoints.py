@@ -40,6 +40,7 @@ class MonitorCertificateParams:
     """The body of POST `/api/v1/endpoints/from-certificate`.
 
     `certificate` is an ID: `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. The other settings apply to all of its endpoints.
+    Of the `confirmed_addresses`, each endpoint gets the addresses that its name resolves to.
     """
 
     certificate: str = ""
@@ -47,6 +48,7 @@ class MonitorCertificateParams:
     starttls: str = ""
     agent: str = ""
     allow_untrusted: bool = False
+    confirmed_addresses: tuple[str, ...] = ()
 
 
 def find_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:
@@ -108,8 +110,7 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
     endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
-    _authorize_save(viewer, endpoint)
-    await services.checker.require_allowed_name([endpoint])
+    (endpoint,) = await _authorize_endpoints(viewer, [endpoint])
     if endpoint.certificate:
         try:
             certificate = find_certificate(viewer, endpoint.certificate)
@@ -118,16 +119,25 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
         if certificate is None or certificate.key != endpoint.certificate:
             raise InvalidRequest("'certificate' is not the ID of a certificate: check the list", "certificate")
         require_covered_name(endpoint, certificate)
-    previous = (await services.store.save(endpoint.owner, [endpoint])).get(endpoint.key)
+    previous = (await services.store.save(endpoint.owner, [endpoint], may_confirm=viewer.admin)).get(endpoint.key)
     before = None if previous is None else _get_audit_fields(previous)
     changes = describe_field_changes(before, _get_audit_fields(endpoint)) or "nothing"
     current_request().set_audit_detail(describe_save(changes, is_new=previous is None))
     return find_endpoint(viewer, endpoint.id), previous is None
 
 
-def build_endpoint_for_certificate(certificate: Certificate, address: str) -> MonitoredEndpoint:
+def build_endpoint_for_certificate(
+    certificate: Certificate, address: str, confirmed_addresses: tuple[str, ...]
+) -> MonitoredEndpoint:
     """Return an endpoint that must serve a certificate, and requests one of its names. Raises InvalidRequest."""
-    endpoint = parse_endpoint(EndpointParams(owner=certificate.owner, address=address, certificate=certificate.key))
+    endpoint = parse_endpoint(
+        EndpointParams(
+            owner=certificate.owner,
+            address=address,
+            certificate=certificate.key,
+            confirmed_addresses=confirmed_addresses,
+        )
+    )
     if is_name_covered(collect_certificate_names(certificate.domain, certificate.san), endpoint.host):
         return endpoint
     hosts, _ = split_monitorable_names(certificate)
@@ -146,10 +156,14 @@ async def ensure_monitored(viewer: Viewer, endpoint: MonitoredEndpoint) -> str:
     for saved in registry.endpoints.records_of_owner(endpoint.owner):
         if (saved.address, saved.requested_name) == (endpoint.address, endpoint.requested_name):
             registry.require_access(saved, viewer.read_access)
+            if not set(endpoint.confirmed_addresses) <= set(saved.confirmed_addresses):
+                raise InvalidRequest(
+                    f"{saved.title} is already monitored: to confirm other addresses, save that endpoint again",
+                    "confirmed_addresses",
+                )
             return saved.key
-    _authorize_save(viewer, endpoint)
-    await services.endpoints.checker.require_allowed_name([endpoint])
-    await services.endpoints.store.save(endpoint.owner, [endpoint])
+    (endpoint,) = await _authorize_endpoints(viewer, [endpoint])
+    await services.endpoints.store.save(endpoint.owner, [endpoint], may_confirm=viewer.admin)
     services.audit.record_action(
         action="endpoint.change",
         subject=build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title),
@@ -198,14 +212,18 @@ async def monitor_certificate(
             agent=params.agent,
             certificate=certificate.key,
             allow_untrusted=params.allow_untrusted,
+            confirmed_addresses=params.confirmed_addresses,
         )
-        endpoint = parse_endpoint(settings)
-        _authorize_save(viewer, endpoint)
-        endpoints.append(endpoint)
-    await current_services().endpoints.checker.require_allowed_name(endpoints)
-    fields = {"port": str(params.port), "agent": params.agent, "hosts": hosts}
+        endpoints.append(parse_endpoint(settings))
+    endpoints = await _authorize_endpoints(viewer, endpoints)
+    fields = {
+        "port": str(params.port),
+        "agent": params.agent,
+        "hosts": hosts,
+        "confirmed_addresses": params.confirmed_addresses,
+    }
     current_request().set_audit_detail(describe_field_changes(None, fields))
-    await current_services().endpoints.store.save(certificate.owner, endpoints)
+    await current_services().endpoints.store.save(certificate.owner, endpoints, may_confirm=viewer.admin)
     return [find_endpoint(viewer, endpoint.id) for endpoint in endpoints], skipped
 
 
@@ -253,6 +271,18 @@ def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:
     return owner
 
 
+async def _authorize_endpoints(viewer: Viewer, requested: Sequence[MonitoredEndpoint]) -> list[MonitoredEndpoint]:
+    """Return the endpoints with their confirmed addresses, if the viewer may save them, and the server check them."""
+    services = current_services().endpoints
+    async for endpoint in CooperativeIterator(requested):
+        services.registry.require_access(endpoint, viewer.write_access)
+    endpoints = await services.confirmations.apply(requested, is_admin=viewer.admin)
+    async for endpoint in CooperativeIterator(endpoints):
+        _authorize_save(viewer, endpoint)
+    await services.checker.require_allowed_name(endpoints)
+    return endpoints
+
+
 def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
     services = current_services().endpoints
     saved = services.registry.endpoints.get(endpoint.key)
@@ -260,7 +290,7 @@ def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
     if saved == endpoint:  # a repeated request, which may have added or edited the endpoint
         is_edit = viewer.has_scope(Scope.UPDATE, endpoint.owner)
     _require_permission(viewer, Scope.UPDATE if is_edit else Scope.CREATE, endpoint)
-    require_allowed_address(endpoint, services.checker.address_policy)
+    require_allowed_address(endpoint, services.checker.get_address_policy(endpoint))
 
 
 def _require_permission(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> None:
@@ -274,4 +304,5 @@ def _get_audit_fields(endpoint: MonitoredEndpoint) -> Mapping[str, str]:
         "starttls": endpoint.starttls,
         "certificate": endpoint.certificate,
         "allow_untrusted": "yes" if endpoint.allow_untrusted else "",
+        "confirmed_addresses": ", ".join(endpoint.confirmed_addresses),
     }

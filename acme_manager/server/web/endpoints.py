@@ -126,6 +126,7 @@ async def submit_save_endpoint(viewer: Viewer, form: Form) -> Response:
         agent=form["agent"],
         certificate=form["certificate"],
         allow_untrusted=form.is_checked("allow_untrusted"),
+        confirmed_addresses=form.get_words("confirmed_addresses"),
     )
     status, _is_new = await save_endpoint(viewer, params)
     return redirect_to("endpoint", id=status.endpoint.id, flash="endpoint-saved")
@@ -158,6 +159,7 @@ async def submit_monitor_certificate(viewer: Viewer, form: Form) -> Response:
         starttls=form["starttls"],
         agent=form["agent"],
         allow_untrusted=form.is_checked("allow_untrusted"),
+        confirmed_addresses=form.get_words("confirmed_addresses"),
     )
     statuses, _skipped = await monitor_certificate(viewer, params)
     return redirect_to("endpoints", certificate=statuses[0].endpoint.certificate, flash="endpoint-saved")

@@ -11,7 +11,11 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.address_confirmation import (
+    confirm_address_option,
+    send_with_address_confirmation,
+)
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificates.key_files import (
     KeyMatch,
@@ -71,6 +75,7 @@ _FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7
     "--place", metavar="TEXT", help="Where you install the key. After each renewal, an alert names the place."
 )
 @click.option("--monitor", metavar="HOST:PORT", help="Check every hour that this address serves the current version.")
+@confirm_address_option
 @confirmation_options
 @click.pass_obj
 def download_certificate(
@@ -85,7 +90,7 @@ def download_certificate(
     part = part or _infer_part(Path(output or ""))
     if part != "pkcs12" and (password_file or legacy):
         raise InvalidInput("--password-file and --legacy need --part pkcs12")
-    use = _build_key_use(part, options["place"], options["monitor"])
+    use = _build_key_use(part, options["place"], options["monitor"], options["confirmed_addresses"])
     to_standard_output = output == STANDARD_STREAM or (output is None and part is not None)
     if to_standard_output and part is None:
         raise InvalidInput("two files can't be written to standard output", "Add --part to select one file.")
@@ -103,7 +108,7 @@ def download_certificate(
     password = ""
     fullchain = b""
     if part == "pkcs12":
-        client = _choose_client_for_key(session, reference)
+        client = _choose_client_for_key(session, reference, use)
         password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
         content = _fetch_pkcs12(client, reference, password, use, legacy=legacy)
     elif part in _SECRET_PARTS:
@@ -141,9 +146,14 @@ def forget_copy(session: Session, /, place: str, **selection: Any) -> None:
     session.print_result({"id": reference.id, "place": place}, message)
 
 
-def _build_key_use(part: str | None, place: str | None, address: str | None) -> Mapping[str, str]:
+def _build_key_use(
+    part: str | None, place: str | None, address: str | None, confirmed_addresses: list[str]
+) -> JsonObject:
     """Return the request's fields that say where the key goes. Older servers refuse these fields, even if empty."""
-    use = {name: value for name, value in {"place": place, "address": address}.items() if value}
+    if confirmed_addresses and not address:
+        raise InvalidInput("--confirm-address needs --monitor")
+    fields = {"place": place, "address": address, "confirmed_addresses": confirmed_addresses}
+    use = {name: value for name, value in fields.items() if value}
     if use and part is not None and part not in _SECRET_PARTS:
         raise InvalidInput("--place and --monitor need a download with the private key", "Remove --part.")
     return use
@@ -159,9 +169,7 @@ def _infer_part(output: Path) -> str | None:
     return "pkcs12" if output.suffix.lower() in _PKCS12_SUFFIXES and not output.is_dir() else None
 
 
-def _save_pem_files(
-    session: Session, reference: CertificateRef, folder: Path, use: Mapping[str, str], *, yes: bool
-) -> None:
+def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, use: JsonObject, *, yes: bool) -> None:
     if not folder.is_dir() and (folder.exists() or folder.suffix.lower() in _FILE_SUFFIXES):
         raise InvalidInput(
             f"{folder} is not a folder",
@@ -245,7 +253,9 @@ def _explain_refusal_of_api_key(client: ApiClient, reference: CertificateRef) ->
     return f"this server's release gives private keys only to API tokens. Log in with the token from `{create}`"
 
 
-def _choose_client_for_key(session: Session, reference: CertificateRef) -> ApiClient:
+def _choose_client_for_key(session: Session, reference: CertificateRef, use: JsonObject) -> ApiClient:
+    if "address" in use and session.client.is_admin and not _explain_refusal_of_api_key(session.client, reference):
+        return session.client  # a token can't confirm a LAN address
     if _has_token_of_owner(session, reference):
         return session.token_client
     refusal = _explain_refusal_of_api_key(session.client, reference)
@@ -261,20 +271,27 @@ def _fetch_pair_with_token(client: ApiClient, reference: CertificateRef) -> tupl
     return record.get("private_key", "").encode(), f"{record['cert'].rstrip()}\n{chain}".encode()
 
 
-def _fetch_combined_file(client: ApiClient, reference: CertificateRef, use: Mapping[str, str]) -> tuple[bytes, bytes]:
+def _fetch_combined_file(client: ApiClient, reference: CertificateRef, use: JsonObject) -> tuple[bytes, bytes]:
     """Return the key and the full chain, from one response."""
     body = {**reference.body, **use, "combined": True}
-    content = client.request("POST", "/certificates/key", query={"owner": reference.owner}, body=body).content
+    content = _post_key_download(client, "/certificates/key", reference, body)
     key, first_line, rest = content.partition(b"-----BEGIN CERTIFICATE-----")
     return key, first_line + rest
+
+
+def _post_key_download(client: ApiClient, path: str, reference: CertificateRef, body: JsonObject) -> bytes:
+    def download(fields: JsonObject) -> bytes:
+        return client.request("POST", path, query={"owner": reference.owner}, body=fields).content
+
+    return send_with_address_confirmation(download, body)
 
 
 def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) -> bytes:
     return client.request("GET", "/certificates/download", query={**reference.query, "part": part}).content
 
 
-def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: Mapping[str, str]) -> tuple[bytes, bytes]:
-    client = _choose_client_for_key(session, reference)
+def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: JsonObject) -> tuple[bytes, bytes]:
+    client = _choose_client_for_key(session, reference, use)
     if client.is_admin or use:
         return _fetch_combined_file(client, reference, use)
     key, fullchain = _fetch_pair_with_token(client, reference)
@@ -286,7 +303,7 @@ def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: Mappi
 
 
 def _fetch_pkcs12(
-    client: ApiClient, reference: CertificateRef, password: str, use: Mapping[str, str], *, legacy: bool
+    client: ApiClient, reference: CertificateRef, password: str, use: JsonObject, *, legacy: bool
 ) -> bytes:
     body = {**reference.body, **use, "password": password, "legacy": legacy}
-    return client.request("POST", "/certificates/pkcs12", query={"owner": reference.owner}, body=body).content
+    return _post_key_download(client, "/certificates/pkcs12", reference, body)

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any
 
 import click
 
+from acme_manager.admin_cli.address_confirmation import (
+    confirm_address_option,
+    send_with_address_confirmation,
+)
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
@@ -79,6 +84,7 @@ _check_options = combine_options(
         is_flag=True,
         help="Accept a certificate that is self-signed, from an unknown CA, or for other names.",
     ),
+    confirm_address_option,
 )
 
 
@@ -110,7 +116,7 @@ def add_endpoint(session: Session, /, no_wait: bool, **settings: Any) -> None:
     settings["owner"], settings["address"] = split_owner_of_address(settings["address"], settings["owner"])
     if settings["certificate"]:
         settings["certificate"] = _find_certificate_id(session.client, settings["certificate"], settings["owner"])
-    endpoint = session.client.post("/endpoints", omit_unset(settings))
+    endpoint = send_with_address_confirmation(partial(session.client.post, "/endpoints"), omit_unset(settings))
     if not no_wait:
         (endpoint,) = _wait_for_checks(session.client, [endpoint])
     if _has_current_result(endpoint):
@@ -138,7 +144,10 @@ def add_certificate_endpoints(
     Each name must serve the certificate's current version.
     """
     certificate_id = find_certificate(session.client, certificate, owner, issuer).id
-    result = session.client.post("/endpoints/from-certificate", {"certificate": certificate_id, **omit_unset(settings)})
+    result = send_with_address_confirmation(
+        partial(session.client.post, "/endpoints/from-certificate"),
+        {"certificate": certificate_id, **omit_unset(settings)},
+    )
     if not no_wait:
         result["endpoints"] = _wait_for_checks(session.client, result["endpoints"])
     lines = [f"Monitoring {format_count(len(result['endpoints']), 'endpoint')} of {format_id(certificate_id)}:"]
@@ -287,6 +296,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
             ("STARTTLS", endpoint["starttls"]),
             ("Must serve", format_id(endpoint["certificate"] or "")),
             ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),
+            ("Confirmed", ", ".join(endpoint.get("confirmed_addresses", ()))),
             ("Last check", format_time_with_distance(endpoint["checked_at"])),
             ("Next check", format_time_with_distance(endpoint["next_check_at"])),
         ]

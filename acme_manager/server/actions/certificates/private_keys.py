@@ -26,10 +26,11 @@ _KEY_IS_ON_HOST = (
 
 
 class KeyUse(NamedTuple):
-    """Where a person installs a downloaded key, and the address to monitor there. Both are optional."""
+    """Where a person installs a downloaded key, and the address to monitor there. All fields are optional."""
 
     place: str
     address: str
+    confirmed_addresses: tuple[str, ...]
 
 
 def gets_key_with_certificate(viewer: Viewer, owner: str) -> bool:
@@ -118,7 +119,9 @@ async def _record_key_download(viewer: Viewer, version: Certificate, use: KeyUse
     """Record a download. With an address, call this on the leader. Raises InvalidRequest and Conflict."""
     services = current_services()
     place = parse_place(use.place)
-    endpoint = build_endpoint_for_certificate(version, use.address) if use.address else None
+    if use.confirmed_addresses and not use.address:
+        raise InvalidRequest("'address' is missing: enter the address to monitor, or omit the confirmation", "address")
+    endpoint = build_endpoint_for_certificate(version, use.address, use.confirmed_addresses) if use.address else None
     if endpoint is not None and not place:
         place = endpoint.address[:MAX_PLACE_CHARACTERS]
     if place:

@@ -239,6 +239,7 @@ class KeyUseParams(RenewParams):
 
     place: str = ""
     address: str = ""
+    confirmed_addresses: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)
@@ -247,7 +248,7 @@ class Pkcs12Params(KeyUseParams):
 
     `password` protects the file. `legacy` selects the weak encryption that old Windows and Java versions need.
     `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
-    monitored endpoint for the place, which needs the scope `create`.
+    monitored endpoint for the place, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
     """
 
     password: str = attrs.field(default="", repr=False)
@@ -260,7 +261,7 @@ class KeyDownloadParams(KeyUseParams):
 
     With `combined`, the certificate and its chain follow the key.
     `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
-    monitored endpoint for the place, which needs the scope `create`.
+    monitored endpoint for the place, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
     """
 
     combined: bool = False
@@ -444,7 +445,7 @@ async def _serve_key_download(
     viewer: Viewer, params: KeyUseParams, download: Callable[[Viewer, CertificateId, KeyUse], Awaitable[Response]]
 ) -> Response:
     """Serve a token on this node. The leader stores a place, and the audit entry of an administrator's download."""
-    use = KeyUse(params.place, params.address)
+    use = KeyUse(params.place, params.address, params.confirmed_addresses)
     certificate_id = params.to_certificate_id(parse_optional_owner(viewer))
     current_request().set_audit_subject(certificate_id)
     if not (viewer.admin or use.place or use.address):

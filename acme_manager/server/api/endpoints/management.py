@@ -85,6 +85,7 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     agent: str
     certificate: str
     allow_untrusted: bool
+    confirmed_addresses: list[str]
     health: HealthResponse
     display_status: DisplayStatusResponse
     expires_at: str | None
@@ -211,6 +212,7 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
         agent=endpoint.agent,
         certificate=endpoint.certificate,
         allow_untrusted=endpoint.allow_untrusted,
+        confirmed_addresses=list(endpoint.confirmed_addresses),
         health=build_health_response(status.health, is_admin=viewer.admin),
         display_status=build_display_status(describe_health(status.health)),
         expires_at=_format_time(state.expires_at),

@@ -47,6 +47,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `changes`: the fields that another request has changed in the meantime.
     - `issuer_problem`: the CA's own error response.
     - `pending_approvals`: the IDs of the approval requests that must be approved first.
+    - `unconfirmed_addresses`: the LAN addresses to send as `confirmed_addresses`, if the server should check them.
     - `nothing_changed`: true if no leader has run the request, so it is safe to repeat. Otherwise missing.
     - `error`, `err`, `owner`, `issuer`, `domain`, `name`: kept for older clients.
     """
@@ -67,6 +68,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[dict[str, str], ...] = ()
     issuer_problem: dict[str, Any] = {}
     pending_approvals: tuple[str, ...] = ()
+    unconfirmed_addresses: tuple[str, ...] = ()
     nothing_changed: bool = False
 
 
@@ -139,6 +141,8 @@ def _build_legacy_error_fields(request: ApiRequest, detail: str) -> dict[str, st
 def _build_error_specific_fields(error: BaseException, request: ApiRequest) -> dict[str, Any]:
     if error is request.error_without_effect:
         return {"nothing_changed": True}
+    if isinstance(error, errors.AddressesUnconfirmed):
+        return {"unconfirmed_addresses": list(error.addresses)}
     if isinstance(error, errors.InvalidRequest):
         return {
             "complaints": list(

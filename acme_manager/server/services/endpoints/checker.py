@@ -15,7 +15,7 @@ from acme_manager.common.tls_probe.endpoint import MAX_CONCURRENT_PROBES, Endpoi
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.issued import get_certificate_key_algorithm
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
-from acme_manager.domain.endpoints.address_policy import AddressPolicy
+from acme_manager.domain.endpoints.address_policy import AddressPolicy, IpAddress
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointState, mark_if_overdue
 from acme_manager.domain.endpoints.status import EndpointStatus
@@ -62,10 +62,21 @@ class EndpointChecker:
         self._started_at = self._get_unix_seconds()
         self.wakeup = WakeupEvent()
 
-    @property
-    def address_policy(self) -> AddressPolicy:
-        """The addresses that the server may check under the current configuration."""
-        return get_server_address_policy(self._deps.context)
+    def get_address_policy(self, endpoint: MonitoredEndpoint) -> AddressPolicy:
+        """Return the addresses at which the server may check an endpoint under the current configuration."""
+        return get_server_address_policy(self._deps.context, endpoint)
+
+    async def resolve_hosts(self, hosts: Collection[str]) -> dict[str, set[IpAddress]]:
+        """Return the addresses of each host that gets a prompt answer."""
+        resolved = {}
+
+        async def resolve_host(host: str) -> None:
+            with suppress(OSError, ValueError):
+                resolved[host] = await self._prober.resolve(host)
+
+        with trio.move_on_after(_NAME_LOOKUP_TIMEOUT_SECONDS):
+            await map_concurrently(resolve_host, hosts, max_concurrency=MAX_CONCURRENT_PROBES)
+        return resolved
 
     async def require_allowed_name(self, endpoints: Sequence[MonitoredEndpoint]) -> None:
         """Raise InvalidRequest if all of these endpoints are new, and resolve only to addresses that checks skip.
@@ -78,7 +89,7 @@ class EndpointChecker:
                 if endpoint.agent or self._registry.endpoints.get(endpoint.key) is not None:
                     return
                 addresses = await self._prober.resolve(endpoint.host)
-                refusal = build_address_refusal(endpoint.host, addresses, self.address_policy)
+                refusal = build_address_refusal(endpoint.host, addresses, self.get_address_policy(endpoint))
                 if refusal is None:
                     return
                 refusals.append(refusal)
@@ -145,7 +156,7 @@ class EndpointChecker:
 
     async def _check(self, endpoint: MonitoredEndpoint) -> None:
         plan = await self.plan_probe(endpoint)
-        report = await self._prober.probe(endpoint, self.address_policy, plan.confirmed, plan.key_types)
+        report = await self._prober.probe(endpoint, self.get_address_policy(endpoint), plan.confirmed, plan.key_types)
         await self._recorder.record(endpoint, report)
 
     async def plan_probe(self, endpoint: MonitoredEndpoint) -> ProbePlan:

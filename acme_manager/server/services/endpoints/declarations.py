@@ -38,9 +38,11 @@ async def check_endpoint_declarations(
             current = table.get(endpoint.key)
             result.id = endpoint.qualified_title
             result.exists = current is not None
+            if current != endpoint:
+                endpoint = services.confirmations.apply_without_lookup(endpoint, is_admin=checker.token is None)
             if current == endpoint:
                 continue
-            require_allowed_address(endpoint, services.checker.address_policy)
+            require_allowed_address(endpoint, services.checker.get_address_policy(endpoint))
             if current is not None:
                 result.changed_fields = [
                     field for field in CHANGEABLE_FIELDS if getattr(current, field) != getattr(endpoint, field)

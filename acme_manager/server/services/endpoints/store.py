@@ -50,13 +50,22 @@ class EndpointStore:
         if added and len(self._registry.endpoints) + added > MAX_ENDPOINTS:
             raise Conflict(f"the server can monitor at most {MAX_ENDPOINTS:,} endpoints: remove endpoints first")
 
-    async def save(self, owner: str, endpoints: Collection[MonitoredEndpoint]) -> Mapping[str, MonitoredEndpoint]:
-        """Add or replace endpoints of an owner. Return the previous settings by key. Raises Conflict, RateLimited."""
+    async def save(
+        self, owner: str, endpoints: Collection[MonitoredEndpoint], *, may_confirm: bool = False
+    ) -> Mapping[str, MonitoredEndpoint]:
+        """Add or replace endpoints of an owner. Return the previous settings by key. Raises Conflict, RateLimited.
+
+        Without `may_confirm`, a request can't bring back confirmed addresses that were withdrawn while it waited.
+        """
         by_key = {endpoint.key: endpoint for endpoint in endpoints}
         previous: dict[str, MonitoredEndpoint] = {}
 
         def add_endpoints(stored: dict[str, MonitoredEndpoint]) -> None:
             previous.update({key: stored[key] for key in by_key if key in stored})
+            for key, endpoint in by_key.items():
+                stored_addresses = stored[key].confirmed_addresses if key in stored else ()
+                if not may_confirm and endpoint.confirmed_addresses != stored_addresses:
+                    raise Conflict(f"the endpoint {endpoint.title} has just been changed or removed: try again")
             stored.update(by_key)
             self.require_capacity(owner, len(stored), added=len(by_key) - len(previous))
             if len(msgspec.json.encode(stored)) > MAX_ENDPOINT_BYTES_PER_OWNER:

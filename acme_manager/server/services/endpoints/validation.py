@@ -15,7 +15,7 @@ from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy, IpAddress
+from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy, IpAddress, is_lan_address
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.limits.sizes import validate_field_sizes
@@ -24,16 +24,33 @@ from acme_manager.server.services.runtime.dependencies import NodeContext
 _URL_PREFIX = "https://"
 
 
-def get_server_address_policy(context: NodeContext) -> AddressPolicy:
-    """Return the addresses that this server may check."""
+def get_server_address_policy(context: NodeContext, endpoint: MonitoredEndpoint) -> AddressPolicy:
+    """Return the addresses at which this server may check an endpoint."""
     if context.flags.dev:
         return LOOPBACK_ONLY
     common = context.settings.common
-    return AddressPolicy(
-        networks=common.endpoint_networks,
-        allows_public=common.endpoint_allow_public,
-        advice="have an agent check the endpoint, or add its network to common.endpoint_networks in config.yml",
-    )
+    networks = common.endpoint_networks
+    advice = "have an agent check the endpoint, or add its network to common.endpoint_networks in config.yml"
+    if common.admin_lan_endpoints:
+        # A stored endpoint may come from a backup that has been tampered with.
+        networks += tuple(map(ip_network, filter(_is_confirmable, endpoint.confirmed_addresses)))
+        advice = f"to confirm a LAN address, save the endpoint again as an administrator. Otherwise, {advice}"
+    return AddressPolicy(networks=networks, allows_public=common.endpoint_allow_public, advice=advice)
+
+
+def parse_confirmed_addresses(texts: Collection[str]) -> tuple[str, ...]:
+    """Return LAN addresses in their normal spelling and order. Raises InvalidRequest."""
+    if not all(map(_is_confirmable, texts)):
+        raise InvalidRequest(
+            "'confirmed_addresses' must be single IP addresses in private networks, such as 192.168.1.20. Loopback, "
+            "link-local, cloud metadata and public addresses can't be confirmed",
+            "confirmed_addresses",
+        )
+    return tuple(sorted({str(ip_address(text)) for text in texts}))
+
+
+def _is_confirmable(text: str) -> bool:
+    return is_ip_address(text) and is_lan_address(ip_address(text))
 
 
 def parse_endpoint(params: EndpointParams) -> MonitoredEndpoint:
@@ -65,6 +82,7 @@ def parse_endpoint(params: EndpointParams) -> MonitoredEndpoint:
         agent=params.agent,
         certificate=params.certificate,
         allow_untrusted=params.allow_untrusted,
+        confirmed_addresses=parse_confirmed_addresses(params.confirmed_addresses),
     )
 
 

@@ -8,6 +8,7 @@ from acme_manager.server.services.certificate_store.store import CertificateStor
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.budget import CheckBudget
 from acme_manager.server.services.endpoints.checker import EndpointChecker
+from acme_manager.server.services.endpoints.confirmation import AddressConfirmations
 from acme_manager.server.services.endpoints.metrics import EndpointMetrics
 from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.endpoints.recorder import EndpointCheckRecorder
@@ -29,6 +30,7 @@ class EndpointServices:
     store: EndpointStore
     checker: EndpointChecker
     recorder: EndpointCheckRecorder
+    confirmations: AddressConfirmations
 
 
 def build_endpoint_services(
@@ -50,4 +52,10 @@ def build_endpoint_services(
     tasks.on_leader.add_periodic_worker(
         _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup
     )
-    return EndpointServices(registry=registry, store=store, checker=checker, recorder=recorder)
+    return EndpointServices(
+        registry=registry,
+        store=store,
+        checker=checker,
+        recorder=recorder,
+        confirmations=AddressConfirmations(deps, registry, checker),
+    )

@@ -51,7 +51,7 @@ async def show_key_form(viewer: Viewer, form: Form, error: BaseException | None)
 async def download_private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    use = KeyUse(form["place"], form["address"])
+    use = KeyUse(form["place"], form["address"], form.get_words("confirmed_addresses"))
     return await download_key_as_pem(viewer, certificate_id, use, combined=form.is_checked("combined"))
 
 
@@ -66,7 +66,7 @@ async def download_pkcs12(viewer: Viewer, form: Form) -> Response:
     """Return certificate, chain and private key in one password-protected file."""
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
     password = form.sent.get("password", "")  # not stripped: a password may begin or end with a space
-    use = KeyUse(form["place"], form["address"])
+    use = KeyUse(form["place"], form["address"], form.get_words("confirmed_addresses"))
     return await download_as_pkcs12(viewer, certificate_id, use, password=password, legacy=form.is_checked("old"))
 
 

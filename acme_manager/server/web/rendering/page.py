@@ -16,6 +16,7 @@ from quart import Response, g
 
 from acme_manager.common.errors import (
     AcmeManagerError,
+    AddressesUnconfirmed,
     AdministratorsOnly,
     EditConflict,
     InputRejected,
@@ -150,7 +151,7 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
         query = request.query_string.decode("latin-1")
         name = request.path.rpartition("/")[2]
         return redirect_to("login", next=f"{name or './'}?{query}" if query else name)
-    kind = get_problem_kind(error)
+    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
     subpath_match = _PATH_BELOW_PAGE.fullmatch(request.path)
     if subpath_match and kind.slug == "no-such-page" and not request.url_rule and request.method in {"GET", "HEAD"}:
         # A slash after a page's name leads here. Links are relative to /ui/ and would break, so redirect to the page.
@@ -188,6 +189,13 @@ class ConfirmationRequired(InputRejected):
 
 def format_error_for_template(error: BaseException) -> dict[str, Any]:
     """Return an error as templates show it: title, detail, remedy, and messages by field."""
+    if isinstance(error, AddressesUnconfirmed):
+        question = ConfirmationRequired(f"Nothing was changed yet. To monitor {error.devices}, confirm below.")
+        return format_error_for_template(question) | {
+            "title": "Monitor a device on the LAN?",
+            "remedy": "",
+            "unconfirmed_addresses": error.addresses,
+        }
     kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
     title = kind.title
     remedy = kind.render_remedy(is_admin=current_request().is_from_admin)

@@ -38,6 +38,7 @@ RELOADABLE_KEYS = {
     "common.endpoint_allow_public",
     "common.endpoint_ca_bundle",
     "common.endpoint_networks",
+    "common.admin_lan_endpoints",
     "common.experimental",
     "common.http_client_debug",
     "common.http_client_retry_max",

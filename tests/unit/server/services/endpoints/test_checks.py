@@ -160,7 +160,8 @@ async def test_name_that_moves_outside_the_allowed_networks_is_neither_contacted
 
 async def test_development_server_allows_only_loopback() -> None:
     async with open_monitor(flags=Flags(dev=True)) as monitor:
-        assert monitor.api.services.endpoints.checker.address_policy is LOOPBACK_ONLY
+        endpoint = MonitoredEndpoint(owner="alice", host=SHOP, port=443, confirmed_addresses=("10.0.0.1",))
+        assert monitor.api.services.endpoints.checker.get_address_policy(endpoint) is LOOPBACK_ONLY
 
 
 async def test_each_managed_key_type_is_checked() -> None:
