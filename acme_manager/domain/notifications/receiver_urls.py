@@ -29,13 +29,13 @@ class ReceiverType(enum.StrEnum):
     APPRISE = "apprise"
 
 
-_MICROSOFT_365_SCHEMES = frozenset({"azure", "o365"})  # email through Microsoft Graph, with an OAuth login
+MICROSOFT_365_SCHEMES = frozenset({"azure", "o365"})  # email through Microsoft Graph, with an OAuth login
 ALLOWED_SCHEMES = frozenset(
     {
         *("mailto", "mailtos", "json", "jsons", "slack", "workflow", "workflows", "discord", "gchat", "tgram"),
         *("mmost", "mmosts", "rocket", "rockets", "zulip", "webex", "wxteams", "ntfy", "ntfys", "gotify", "gotifys"),
         *("pover", "twilio", "pagerduty", "opsgenie", "jira", "splunk", "victorops", "signl4", "pagertree"),
-        *_MICROSOFT_365_SCHEMES,
+        *MICROSOFT_365_SCHEMES,
     }
 )
 # Options in the URLs that Teams and Google Chat hand out.
@@ -116,7 +116,7 @@ def are_options_allowed(names: Iterable[str]) -> bool:
 
 def get_required_data_format(url: str) -> int:
     """Return the first data format whose nodes accept an allowed Apprise URL in a stored receiver."""
-    if _get_scheme(url) in _MICROSOFT_365_SCHEMES:
+    if _get_scheme(url) in MICROSOFT_365_SCHEMES:
         return formats.MICROSOFT_365_RECEIVERS
     if _OTHER_NATIVE_URL.match(url) or not _NATIVE_URL_OPTIONS.isdisjoint(_list_option_names(url)):
         return formats.NATIVE_RECEIVER_URLS

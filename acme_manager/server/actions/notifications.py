@@ -12,9 +12,11 @@ import msgspec
 from acme_manager.common.config.model import MIN_SEVERITIES, NotificationReceiver
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.domain.audit.changes import describe_field_changes, describe_save
+from acme_manager.domain.notifications.email_settings import EmailSettings, change_email_url
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, describe_destination, guess_receiver_type
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.notifiers.send import normalize_apprise_url
 from acme_manager.server.services.notifications.notifier import NotificationAttempt
 from acme_manager.server.services.notifications.stored_receiver import (
     StoredReceiver,
@@ -38,6 +40,7 @@ class ReceiverResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `source`: `config` for a receiver in `config.yml`, which the API can't change.
     - `destination`: a description without secrets, such as the recipients of an email.
+    - `email`: the settings of a stored email receiver that can be changed one by one, except the password.
     - `per_team`: true if each team is notified at its own contact address.
     - `paused`: true if the receiver gets no notifications until it is resumed.
     - `last_delivery`: the current leader's last attempt, or null.
@@ -47,6 +50,7 @@ class ReceiverResponse(msgspec.Struct, frozen=True, kw_only=True):
     source: Literal["storage", "config"]
     type: ReceiverType
     destination: str
+    email: dict[str, str]
     min_severity: str
     owners: list[str]
     quiet_hours: list[str]
@@ -64,6 +68,9 @@ class ReceiverParams:
 
     - `type`: `slack`, `teams`, `email`, `pagerduty`, `webhook`, or `apprise` (the default) for any allowed Apprise URL.
     - `url`: where notifications are sent. The URL is a secret, and is never returned.
+    - `smtp_server`, `smtp_security` (`starttls`, `ssl` or `insecure`), `smtp_user`, `smtp_password`, `sender` and
+      `recipients` (separated by commas): for email, instead of `url`. Omitted fields keep their values. Another server,
+      encryption or user needs the password again. An empty `smtp_user` removes the login.
     - `signing_secret`: required for the type `webhook`: `whsec_`, followed by 16 to 64 bytes in base64.
     - `min_severity`: `warning` for all alerts, or `critical`.
     - `owners`: patterns of the owners whose alerts are sent; empty for all alerts, including those of the cluster.
@@ -75,6 +82,12 @@ class ReceiverParams:
     type: str = ""
     url: str = attrs.field(default="", repr=False)
     signing_secret: str = attrs.field(default="", repr=False)
+    smtp_server: str | None = None
+    smtp_security: str | None = None
+    smtp_user: str | None = None
+    smtp_password: str = attrs.field(default="", repr=False)
+    sender: str | None = None
+    recipients: str | None = None
     min_severity: str = "warning"
     owners: tuple[str, ...] = ()
     quiet_hours: tuple[str, ...] = ()
@@ -155,6 +168,7 @@ def build_receiver_response(receiver: NotificationReceiver) -> ReceiverResponse:
         source="storage" if isinstance(receiver, StoredReceiver) else "config",
         type=_get_receiver_type(receiver),
         destination="signed webhook" if receiver.signing_secret else describe_destination(str(receiver.to)),
+        email=receiver.email_settings.to_dict() if isinstance(receiver, StoredReceiver) else {},
         min_severity=receiver.min_severity,
         owners=list(receiver.owners),
         quiet_hours=list(receiver.quiet_hours),
@@ -190,12 +204,13 @@ def _apply_params(name: str, current: StoredReceiver | None, params: ReceiverPar
     receiver_type = ReceiverType(params.type or previous.type)
     if receiver_type is not previous.type:
         previous = StoredReceiver(name=name, to="")  # a secret is never sent to another kind of service
-    if not (params.url or previous.to):
+    url = _choose_url(receiver_type, previous, params)
+    if not url:
         raise InvalidRequest("a URL is required for a new receiver, and to change a receiver's type", "url")
     return StoredReceiver(
         name=name,
         type=receiver_type,
-        to=params.url or previous.to,
+        to=url,
         signing_secret=params.signing_secret or previous.signing_secret,
         min_severity=params.min_severity,
         owners=params.owners,
@@ -205,6 +220,19 @@ def _apply_params(name: str, current: StoredReceiver | None, params: ReceiverPar
         digest=params.digest,
         paused=current is not None and current.paused,
     )
+
+
+def _choose_url(receiver_type: ReceiverType, previous: StoredReceiver, params: ReceiverParams) -> str:
+    """Return the request's URL, or else the previous URL with the request's email settings. Raises InvalidRequest."""
+    requested = EmailSettings(**{name: getattr(params, name) for name in attrs.fields_dict(EmailSettings)})
+    current = previous.email_settings.to_dict()
+    if requested.to_dict().items() <= current.items() and not params.smtp_password:
+        return params.url or previous.to
+    if params.url:
+        raise InvalidRequest("a new URL replaces all email settings: change either the URL or single settings", "url")
+    if receiver_type is not ReceiverType.EMAIL and not current:
+        raise InvalidRequest("this receiver has no email settings: change its URL instead", "url")
+    return change_email_url(normalize_apprise_url(previous.to), requested, params.smtp_password)
 
 
 def _describe_change(previous: StoredReceiver | None, receiver: StoredReceiver) -> str:

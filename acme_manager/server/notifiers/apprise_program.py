@@ -28,7 +28,7 @@ from html import escape
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, ClassVar
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlsplit
 
 import requests
 
@@ -55,6 +55,12 @@ _LOGGED_RESPONSE_BODY = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  
 _MESSAGE_REJECTED_STATUSES = frozenset({400, 413, 414, 415, 422})  # caused by the message, not by the URL
 _SMTP_AUTHENTICATION_CODES = frozenset({530, 534, 535})
 _REDIRECT_ADVICE = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
+_ADVICE_BY_HOST_AND_STATUS = {
+    ("login.microsoftonline.com", 400): "Check the tenant ID and the client ID.",
+    ("login.microsoftonline.com", 401): "The client secret is wrong or has expired. Enter a new secret's value.",
+    ("graph.microsoft.com", 403): "Give the application Mail.Send for the sender's mailbox, or its admin consent.",
+    ("graph.microsoft.com", 404): "Check that the sender has a mailbox in Exchange Online.",
+}
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
 _EMAIL_ADDRESS = re.compile(r"""[^\s,;:<>"']+(?:'[^\s,;:<>"'@]*)*@[^\s,;<>"']+""")
 _APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
@@ -88,9 +94,21 @@ class AppriseDeliveryTracker(logging.Handler):
 
     def attach_to_service(self, service: Any) -> None:
         """Replace a service's delivery callbacks with those of this tracker."""
-        self._host = getattr(service, "smtp_host", "") or service.host
+        self._host = getattr(service, "smtp_host", "").lower() or service.host
         service.is_delivered = self.is_delivered
         service.mark_delivered = self.mark_delivered
+
+    def track_http_hosts(self) -> None:
+        """Note the host of each HTTP request. The URLs of many services have a token in place of a host."""
+        send = requests.Session.send
+
+        def send_and_note_host(session: requests.Session, request: Any, **options: Any) -> requests.Response:
+            host = urlsplit(request.url).hostname or ""
+            if host != (self._host or "").lower():  # secrets are masked in the spelling of the receiver's URL
+                self._host = host
+            return send(session, request, **options)
+
+        requests.Session.send = send_and_note_host  # type: ignore[assignment,method-assign]
 
     def is_delivered(self, key: Any, per_message: bool = False) -> bool:
         """Return whether Apprise should skip a target. If not, that target becomes the current one."""
@@ -143,10 +161,14 @@ class AppriseDeliveryTracker(logging.Handler):
             status = int(status_match[1]) if status_match else 0
             if self._restricted:
                 text = f"The service responded with status {status}." if status else _NOT_ACCEPTED_REASON
-            self.record_failure(
-                f"{text} {_REDIRECT_ADVICE}" if 300 <= status < 400 else text,
-                permanent=status in _MESSAGE_REJECTED_STATUSES,
-            )
+            if status:
+                text = f"{self._host}: {text} {self._get_status_advice(status)}".rstrip()
+            self.record_failure(text, permanent=status in _MESSAGE_REJECTED_STATUSES)
+
+    def _get_status_advice(self, status: int) -> str:
+        if 300 <= status < 400:
+            return _REDIRECT_ADVICE
+        return _ADVICE_BY_HOST_AND_STATUS.get((self._host, status), "")
 
     def _record_network_error(self, error: OSError) -> None:
         if isinstance(error, smtplib.SMTPRecipientsRefused):
@@ -174,12 +196,12 @@ class AppriseDeliveryTracker(logging.Handler):
     def describe_smtp_reply(self, code: int, text: bytes | str) -> str:
         """Return the reason for a mail server's rejection."""
         if not self._restricted:
-            return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"
+            return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text} (from {self._host})"
         if code in _SMTP_AUTHENTICATION_CODES:
-            return f"The mail server responded with code {code}. Check the user name and password."
+            return f"{self._host} responded with code {code}. Check the user name and password."
         if code < 0:
-            return "The response is not from a mail server. Check the server's name and port."
-        return f"The mail server responded with code {code}. Check the addresses, and the mail server's log."
+            return f"The response of {self._host} is not from a mail server. Check the server's name and port."
+        return f"{self._host} responded with code {code}. Check the addresses, and the mail server's log."
 
     def record_failure(
         self, reason: str, *, name: str = "", permanent: bool = False, maybe_delivered: bool = False
@@ -465,6 +487,7 @@ def send_notification(request: dict[str, Any]) -> dict[str, Any]:
         configure_apprise_service(service, request, tracker)
         apply_teams_and_slack_fixes(service, request["title"])
         tracker.attach_to_service(service)
+        tracker.track_http_hosts()
         title, text, body_format = format_notification_for_service(service, request["title"], request["text"])
         if service.body_maxlen <= _SHORT_MESSAGE_LENGTH:
             text = text[: _MAX_SHORT_MESSAGE_PARTS * service.body_maxlen - len(title) - _MAX_SHORT_MESSAGE_PARTS]

@@ -37,8 +37,13 @@ _APPRISE_TIMEOUT_SECONDS = 90.0  # the subprocess starts no new target after a t
 _WEBHOOK_TIMEOUT_SECONDS = 30.0
 HTTP_ERRORS = (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError)
 _SCHEMES_WITH_HOSTNAME = frozenset(
-    {"http", "https", "mailto", "mailtos", "json", "jsons", "xml", "xmls", "form", "forms"}
+    {
+        *("http", "https", "mailto", "mailtos", "json", "jsons", "xml", "xmls", "form", "forms"),
+        *("gotify", "gotifys", "mmost", "mmosts", "rocket", "rockets"),
+    }
 )
+_NTFY_SCHEMES = frozenset({"ntfy", "ntfys"})  # followed by a host or by a topic, which is a secret without dots
+_SMTP_OPTION = re.compile(r"(?:^|[&;])smtp=([^&;]+)")
 _APPRISE_TYPES = {Severity.BAD: "failure", Severity.WARN: "warning", Severity.BUSY: "info", Severity.GOOD: "success"}
 _MIN_MASKED_LENGTH = 4  # masking shorter parts would leave nothing to read
 _MAX_REASON_LENGTH = 300
@@ -208,22 +213,29 @@ def format_delivery_failures(failures: Iterable[RecipientDeliveryFailure]) -> st
 
 def mask_url_secrets(text: str, url: str) -> str:
     """Mask every part of a URL in a text, except its scheme, and its host unless the host is a token."""
-    host = _get_non_secret_hostname(url)
     secrets = re.sub(r"(?<=[?&;])[\w+-]+=", "", url.partition("://")[2])
     parts = {part for variant in (secrets, unquote(secrets)) for part in re.split(r"[/:@?&=#,;+\s]+", variant)}
     parts |= {unquote(match[2]) for match in _URL_USER_AND_PASSWORD.finditer(url)}
-    for part in sorted(parts - {host}, key=len, reverse=True):
-        if len(part) >= _MIN_MASKED_LENGTH:
-            text = text.replace(part, "***")
+    hosts = _list_non_secret_hostnames(url)
+    masked_parts = {part for part in parts if len(part) >= _MIN_MASKED_LENGTH}
+    # The longest match wins, so a host stays readable even if it contains the domain of an email address.
+    pattern = "|".join(map(re.escape, sorted(masked_parts | hosts, key=len, reverse=True)))
+    if pattern:
+        text = re.sub(pattern, lambda match: match[0] if match[0] in hosts else "***", text)
     return text[:_MAX_REASON_LENGTH]
 
 
-def _get_non_secret_hostname(url: str) -> str:
+def _list_non_secret_hostnames(url: str) -> set[str]:
     try:
         parts = urlsplit(normalize_apprise_url(url))
-        return (parts.hostname or "") if parts.scheme in _SCHEMES_WITH_HOSTNAME and "@" not in parts.path else ""
     except ValueError:
-        return ""
+        return set()
+    host = parts.hostname or ""
+    has_hostname = parts.scheme in _SCHEMES_WITH_HOSTNAME or (parts.scheme in _NTFY_SCHEMES and "." in host)
+    if not has_hostname or "@" in parts.path:
+        return set()
+    mail_servers = _SMTP_OPTION.findall(parts.query) if parts.scheme.startswith("mailto") else []
+    return {host, *(unquote(server).strip("[]").lower() for server in mail_servers)} - {""}
 
 
 async def send_webhook(url: str, secret: str, message: Notification, at: datetime, environ: Mapping[str, str]) -> None:
@@ -236,6 +248,7 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
         "webhook-timestamp": str(int(at.timestamp())),
         "webhook-signature": compute_webhook_signature(secret, message.id, int(at.timestamp()), body),
     }
+    service = " at ".join(["the webhook", *_list_non_secret_hostnames(url)])
     try:
         async with open_http_client(environ) as client:
             request = client.build_request("POST", url, content=body, headers=headers)
@@ -245,11 +258,11 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
         maybe_delivered = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         # Drop the original error, which contains the URL.
         raise NotificationFailed(
-            mask_url_secrets(describe_http_error(error, "the webhook"), url), unsure=maybe_delivered
+            mask_url_secrets(describe_http_error(error, service), url), unsure=maybe_delivered
         ) from None
     if not response.is_success:
         raise NotificationFailed(
-            f"the webhook responded with status {response.status_code}; check the webhook URL and the receiver's log",
+            f"{service} responded with status {response.status_code}; check the webhook URL and the receiver's log",
             refused=response.is_client_error,
         )
 

@@ -19,7 +19,7 @@ from acme_manager.admin_cli.confirmation import (
     end_if_dry_run,
 )
 from acme_manager.admin_cli.durations import Duration
-from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, EmptySecret, read_secret_file
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
 from acme_manager.admin_cli.output import (
@@ -35,6 +35,13 @@ from acme_manager.admin_cli.text import format_command, format_relative_time
 
 _TEST_TIMEOUT_SECONDS = 120.0
 _SETTING_FIELDS = ("type", "min_severity", "owners", "quiet_hours", "timezone", "delay_seconds", "digest")
+_EMAIL_LABELS = {
+    "recipients": "Recipients",
+    "sender": "Sender",
+    "smtp_server": "SMTP server",
+    "smtp_security": "Encryption",
+    "smtp_user": "SMTP user",
+}
 _URL_PROMPTS = {
     "slack": "Slack webhook URL",
     "teams": "Microsoft Teams webhook URL",
@@ -80,6 +87,19 @@ _setting_options = combine_options(
     ),
     click.option("--digest/--no-digest", default=None, help="Also send a monthly summary."),
 )
+_email_options = combine_options(
+    list_option("--recipient", "recipients", metavar="ADDRESS", help="Replace the recipients of an email receiver."),
+    click.option("--sender", metavar="ADDRESS", help="The sender of the emails."),
+    click.option("--smtp-server", metavar="HOST[:PORT]", help="The mail server."),
+    click.option("--smtp-security", type=click.Choice(["starttls", "ssl", "insecure"]), help="The encryption."),
+    click.option("--smtp-user", metavar="NAME", help="The user at the mail server. To undo: --clear smtp-user."),
+    click.option(
+        "--smtp-password-file",
+        type=_FILE,
+        metavar="FILE",
+        help="Read the password from this file, or ask for it with '-'. Needed for another server, encryption or user.",
+    ),
+)
 
 
 def _describe_status(receiver: JsonObject) -> Colored:
@@ -124,6 +144,7 @@ def _print_receiver(receiver: JsonObject) -> None:
             ("Name", receiver["name"]),
             ("Status", _describe_status(receiver)),
             ("Destination", receiver["destination"]),
+            *((label, receiver.get("email", {}).get(name)) for name, label in _EMAIL_LABELS.items()),
             ("Source", receiver["source"]),
             ("Minimum severity", receiver["min_severity"]),
             ("Owners", receiver["owners"]),
@@ -176,14 +197,16 @@ def create_receiver(session: Session, /, name: str, **options: Any) -> None:
     examples="""
     acme-manager receiver update ops --min-severity critical
     acme-manager receiver update ops --url-file new-webhook.txt
+    acme-manager receiver update mail --recipient ann@example.com,ben@example.com
     """,
 )
 @_name_argument
 @_setting_options
+@_email_options
 @click.option(
     "--clear",
     multiple=True,
-    type=click.Choice(["owners", "quiet-hours"]),
+    type=click.Choice(["owners", "quiet-hours", "smtp-user"]),
     metavar="SETTING",
     help="Remove a setting, such as quiet-hours.",
 )
@@ -199,6 +222,11 @@ def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **op
     body = _select_settings({field: value for field, value in current.items() if field.replace("_", "-") not in clear})
     body.update(_select_settings(options))
     differences = describe_changes(current, {**dict.fromkeys(_select_settings(current)), **body})
+    email = _select_email_settings(options, clear)
+    body.update(email)
+    differences += describe_changes(current.get("email", {}), email)
+    if options["smtp_password_file"]:
+        differences.append("a new SMTP password")
     end_if_dry_run(
         session,
         f"Update the receiver '{name}'",
@@ -206,14 +234,30 @@ def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **op
     )
     if options["url_file"]:
         body.update(_read_secrets(current["type"], options))
+    if options["smtp_password_file"]:
+        body["smtp_password"] = read_secret("SMTP password", options["smtp_password_file"], "--smtp-password-file")
     message = f"Updated the receiver '{name}'."
     if not (differences or options["url_file"]):
         message = f"The receiver '{name}' is unchanged. To enter a new URL, add '--url-file -'."
-    session.print_result(client.put(path, body), message)
+    try:
+        session.print_result(client.put(path, body), message)
+    except ApiError as error:
+        if any(field_error.get("field") == "smtp_password" for field_error in error.problem.get("complaints", ())):
+            error.advice = "To enter the password, add '--smtp-password-file -'."
+        raise
 
 
 def _select_settings(fields: dict[str, Any]) -> JsonObject:
     return {name: value for name, value in omit_unset(fields).items() if name in _SETTING_FIELDS and value != ()}
+
+
+def _select_email_settings(options: dict[str, Any], clear: tuple[str, ...]) -> JsonObject:
+    settings = {name: options[name] for name in _EMAIL_LABELS if options[name]}
+    if "recipients" in settings:
+        settings["recipients"] = ",".join(settings["recipients"])
+    if "smtp-user" in clear:
+        settings.setdefault("smtp_user", "")
+    return settings
 
 
 def _read_secrets(receiver_type: str, options: dict[str, Any]) -> JsonObject:

@@ -13,6 +13,7 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.notifications.email_settings import EmailSettings, read_email_settings
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, validate_receiver_url
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
@@ -38,6 +39,11 @@ class StoredReceiver(NotificationReceiver):
     type: ReceiverType = ReceiverType.APPRISE
     paused: bool = False
     revision: str = ""
+
+    @property
+    def email_settings(self) -> EmailSettings:
+        """The settings in the URL that are not secret. Other receivers than email have none."""
+        return read_email_settings(normalize_apprise_url(self.to))
 
 
 def is_paused(receiver: NotificationReceiver) -> bool:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import base64
 import functools
-import re
 import secrets
 import zoneinfo
 from collections.abc import Mapping, Sequence
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
+import attrs
+
+from acme_manager.domain.notifications.email_settings import EmailSettings
 from acme_manager.domain.notifications.receiver_urls import ReceiverType
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.domain.times import format_approximate_duration
@@ -30,9 +32,6 @@ _DELAY_CHOICES_SECONDS = (60, 300, 900, 3600, 4 * 3600)
 _SIGNING_KEY_BYTES = 32
 _EMAIL_FIELDS = ("smtp_server", "smtp_user", "smtp_password", "sender", "recipients")
 _PAGERDUTY_FIELDS = ("integration_key", "api_key")
-_SMTP_SERVER = re.compile(r"([A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\])(:[0-9]{1,5})?")
-_EMAIL_ADDRESS = re.compile(r"[^@\s]+@[^@\s]+")
-_SMTP_SCHEMES = {"starttls": "mailtos", "ssl": "mailtos", "insecure": "mailto"}  # by Apprise's option `mode`
 
 
 def build_initial_form(receiver_type: ReceiverType) -> Form:
@@ -46,7 +45,11 @@ def build_initial_form(receiver_type: ReceiverType) -> Form:
 
 def receiver_to_form(receiver: StoredReceiver) -> Form:
     """Return the form filled in with a receiver's settings, except its secrets."""
+    email = receiver.email_settings.to_dict()
+    if receiver.type is not ReceiverType.EMAIL:  # the form has a field for the URL instead of the SMTP settings
+        email = {"recipients": email["recipients"]} if email.get("recipients") else {}
     fields = {
+        **email,
         "min_severity": receiver.min_severity,
         "owners": " ".join(receiver.owners),
         "quiet_hours": "\n".join(receiver.quiet_hours),
@@ -63,13 +66,18 @@ def parse_receiver_form(form: Form, *, is_new: bool) -> ReceiverParams:
     If the fields for the connection of an existing receiver are empty, the result has no URL, which keeps the old one.
     """
     url = form["url"]
-    if form["type"] == ReceiverType.EMAIL and (is_new or any(form[name] for name in _EMAIL_FIELDS)):
-        url = _build_email_url(form)
+    email = _read_email_fields(form, is_new=is_new)
     if form["type"] == ReceiverType.PAGERDUTY and (is_new or any(form[name] for name in _PAGERDUTY_FIELDS)):
         url = _build_pagerduty_url(form)
     return ReceiverParams(
         type=form["type"],
         url=url,
+        smtp_server=email.get("smtp_server"),
+        smtp_security=email.get("smtp_security"),
+        smtp_user=email.get("smtp_user"),
+        smtp_password=form.sent.get("smtp_password", ""),
+        sender=email.get("sender"),
+        recipients=email.get("recipients"),
         signing_secret=form["signing_secret"],
         min_severity=form["min_severity"],
         owners=form.get_words("owners"),
@@ -93,33 +101,11 @@ def list_time_zones() -> Sequence[str]:
     return ["UTC", *sorted(name for name in zoneinfo.available_timezones() if "/" in name)]
 
 
-def _build_email_url(form: Form) -> str:
-    errors = ValidationErrorCollector()
-    recipients = form.get_words("recipients")
-    if not _SMTP_SERVER.fullmatch(form["smtp_server"]):
-        errors.add_error("smtp_server", "Enter a host name, with an optional port, such as mail.example.com:587.")
-    if form["smtp_security"] not in _SMTP_SCHEMES:
-        errors.add_error("smtp_security", "Choose how the connection is encrypted.")
-    if form["smtp_user"] and not form["smtp_password"]:
-        errors.add_error("smtp_password", "Enter the user's password, or remove the user name.")
-    if form["smtp_password"] and not form["smtp_user"]:
-        errors.add_error("smtp_user", "Enter the user name that belongs to the password.")
-    if not _EMAIL_ADDRESS.fullmatch(form["sender"]):
-        errors.add_error("sender", "Enter an email address, such as acme@example.com.")
-    if not recipients or not all(map(_EMAIL_ADDRESS.fullmatch, recipients)):
-        errors.add_error("recipients", "Enter email addresses, separated by commas.")
-    errors.raise_if_any()
-    credentials = ""
-    if form["smtp_user"]:
-        credentials = f"{quote(form['smtp_user'], safe='')}:{quote(form.sent['smtp_password'], safe='')}@"
-    options = {
-        "mode": form["smtp_security"],
-        "smtp": re.sub(r":[0-9]+$", "", form["smtp_server"]),  # or Apprise chooses the server for well-known domains
-        "from": form["sender"],
-        "to": ",".join(recipients),
-    }
-    scheme = _SMTP_SCHEMES[form["smtp_security"]]
-    return f"{scheme}://{credentials}{form['smtp_server']}?{urlencode(options, quote_via=quote)}"
+def _read_email_fields(form: Form, *, is_new: bool) -> dict[str, str]:
+    """Return the email settings that a form has. All fields are empty if the URL's settings can't be shown."""
+    if not (is_new or form.has_any(_EMAIL_FIELDS)):
+        return {}
+    return {name: form[name] for name in attrs.fields_dict(EmailSettings) if name in form.fields}
 
 
 def _build_pagerduty_url(form: Form) -> str:

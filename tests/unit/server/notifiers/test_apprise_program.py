@@ -8,8 +8,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import requests
 
 from acme_manager.common.errors import Unavailable
+from acme_manager.domain.notifications.email_settings import EmailSettings, change_email_url
 from acme_manager.server.notifiers import send
 from acme_manager.server.notifiers.apprise_program import (
     AppriseDeliveryTracker,
@@ -121,3 +123,41 @@ def test_mail_server_can_have_an_ipv6_address(option: str, monkeypatch: pytest.M
     service = parse_url(f"mailto://[::1]:2525?from=acme@example.com{option}")
     configure_email_service(service, AppriseDeliveryTracker("", []), "", is_retry=False)
     assert (service.smtp_host, service.port) == ("::1", 2525)
+
+
+@pytest.mark.parametrize(
+    ("host", "status", "advice"),
+    [("login.microsoftonline.com", 401, "has expired"), ("graph.microsoft.com", 403, "admin consent")],
+)
+def test_microsoft_365_errors_name_the_host_and_the_fix(host, status, advice, monkeypatch) -> None:
+    def respond(_session, request, **_options):
+        response = requests.Response()
+        response.status_code = status if host in request.url else 200
+        response._content = b'{"expires_in": 3600, "access_token": "token"}'
+        return response
+
+    monkeypatch.setattr(requests.Session, "send", respond)
+    tracker = AppriseDeliveryTracker("", [], restricted=True)
+    service = create_service(MICROSOFT_365, tracker, restricted=True)
+    service.request_rate_per_sec = 0
+    tracker.attach_to_service(service)
+    tracker.track_http_hosts()
+    (failure,) = tracker.build_delivery_report(accepted=service.notify(body="text"))["failed"].values()
+    assert failure["why"].startswith(host)
+    assert advice in failure["why"]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "mailtos://joe:p%2Fw@gmail.com",
+        "mailto://joe:secret@relay:2525?from=acme@example.com&cc=ben@example.com",
+        "mailtos://joe%40example.com:secret@example.com?SMTP=mx.example.com;mode=ssl",
+    ],
+)
+def test_new_sender_and_recipients_leave_the_connection_unchanged(url: str) -> None:
+    changes = EmailSettings(sender="eve@yahoo.com", recipients="eve&smtp=other.test@yahoo.com")
+    before = parse_url(url)
+    after = parse_url(change_email_url(url, changes, ""))
+    for attribute in ("smtp_host", "port", "secure_mode", "user", "password", "cc"):
+        assert getattr(after, attribute) == getattr(before, attribute)

@@ -19,7 +19,10 @@ from acme_manager.server.notifiers.send import (
     ("url", "message", "masked"),
     [
         ("mailto://joe:pass%20word@mail.test", "no pass word for joe at mail.test", "no *** for joe at mail.test"),
-        ("ntfy://joe:p@ss.word@ntfy.test/x", "ntfy.test, ss.word: no", "***, ***: no"),
+        ("ntfy://joe:p@ss.word@ntfy.test/x", "ntfy.test, ss.word: no", "ntfy.test, ***: no"),
+        ("ntfy://secret-topic", "secret-topic: no", "***: no"),
+        ("mailto://mail.example.com?to=ann@example.com", "mail.example.com: refused", "mail.example.com: refused"),
+        ("mailto://joe:mx.a.test1@a.test?smtp=mx.a.test", "mx.a.test: mx.a.test1", "mx.a.test: ***"),
         ("json://joe:p/a@ss.word/x", "can't find ss.word", "can't find ***"),
         ("tgram://123456:secret/chat", "can't load tgram://123456:secret/chat", "can't load tgram://***:***/***"),
         ("slack://T1JJ3T3L2/A1BRTD4JD", "T1JJ3T3L2 is refused", "*** is refused"),
