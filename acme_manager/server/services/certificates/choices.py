@@ -17,6 +17,7 @@ from acme_manager.server.dns.providers import ProviderSupportTier, is_credential
 from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
+from acme_manager.server.services.issuers.private_ca_roles import find_builtin_max_days
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets, IssuerBudget, report_issuer_budgets
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -34,6 +35,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
     error: str
     paused: datetime | None
     profiles: dict[str, str]  # name to description
+    max_days: int = 0  # the longest lifetime; 0 if only the CA knows it
 
 
 class RequestFormChoices(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,6 +109,7 @@ class RequestChoiceService:
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),
             profiles=await self._fetch_profiles(config.name) if health and health.ok else {},
+            max_days=find_builtin_max_days(self.deps.settings.config, config.name) or config.max_days,
         )
 
     async def _fetch_profiles(self, issuer: str) -> dict[str, str]:

@@ -20,6 +20,7 @@ from acme_manager.common.config.stored_issuer import IssuerParams, normalize_iss
 from acme_manager.common.errors import ConfigInvalid, Conflict, InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.server.dns.challenge import split_challenge_type_and_provider
 from acme_manager.server.dns.credentials import DnsProviderReference
 from acme_manager.server.dns.providers import DnsProviderInfo, ProviderSupportTier
@@ -73,7 +74,10 @@ class IssuerSettingsValidator:
         self._require_storable(name, stored, without_stored_entries(self._config).issuers)
         _reject_reserved_issuer_name(name)
         issuer = normalize_issuer(params, stored.get(name))
-        errors = [*self._check_private_ca(issuer), *self._check_fallbacks(name, issuer, planned_issuers)]
+        errors = [
+            *self._check_private_ca(issuer, stored.get(name)),
+            *self._check_fallbacks(name, issuer, planned_issuers),
+        ]
         if (
             issuer.dns_challenge not in {"", AUTO, *self._config.dns_credentials}
             and issuer.dns_challenge not in planned_credentials
@@ -156,7 +160,7 @@ class IssuerSettingsValidator:
         if len(stored_names) >= MAX_ENTRIES_PER_KIND:
             raise InvalidRequest(f"there are already {MAX_ENTRIES_PER_KIND} entries: delete an entry first", "name")
 
-    def _check_private_ca(self, issuer: IssuerParams) -> Iterator[ValidationError]:
+    def _check_private_ca(self, issuer: IssuerParams, current: IssuerParams | None) -> Iterator[ValidationError]:
         if issuer.type != VAULT_PKI:
             return
         if self._config.embedded is None:
@@ -167,6 +171,12 @@ class IssuerSettingsValidator:
             )
         if issuer.role not in ROLES:
             yield ValidationError("role", f"'role' must be one of {', '.join(ROLES)}")
+        for field in ("default_days", "max_days"):
+            days = getattr(issuer, field)
+            if days > MAX_LEAF_DAYS and days != getattr(current, field, 0):  # earlier releases stored any value
+                yield ValidationError(
+                    field, f"'{field}' must not exceed the private CA's limit of {MAX_LEAF_DAYS} days"
+                )
 
     def _check_fallbacks(
         self, name: str, issuer: IssuerParams, planned_issuers: Collection[str]

@@ -8,7 +8,7 @@ from typing import Any
 import structlog
 from cryptography import x509
 
-from acme_manager.common.config.model import IssuerConfig
+from acme_manager.common.config.model import VAULT_PKI, Config, IssuerConfig
 from acme_manager.common.errors import IssuanceFailed
 from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS, can_sign_crls
 from acme_manager.domain.private_ca.common_name import EXPLICIT_NAMES_ROLE_SUFFIX
@@ -42,12 +42,24 @@ ROLES: Mapping[str, Mapping[str, Any]] = {
 }
 
 
+def find_builtin_max_days(config: Config, issuer_name: str) -> int:
+    """Return the longest lifetime that an issuer of the built-in private CA grants; 0 for any other issuer."""
+    issuer = config.issuers.get(issuer_name)
+    if issuer is None or issuer.type != VAULT_PKI or config.embedded is None:
+        return 0
+    same_engine = [other for other in config.issuers.values() if other.engine == issuer.engine]
+    return min(_compute_role_max_days(issuer.role, same_engine), issuer.max_days or MAX_LEAF_DAYS)
+
+
+def _compute_role_max_days(role: str, issuers: Collection[IssuerConfig]) -> int:
+    configured = [issuer.max_days or issuer.default_days for issuer in issuers if issuer.role == role]
+    return min(max([DEFAULT_ROLE_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
+
+
 async def write_roles(engine: PkiEngineApi, issuers: Collection[IssuerConfig]) -> None:
     """Create or replace the roles. Each allows the longest lifetime that is configured for one of its issuers."""
     for name, role in ROLES.items():
-        configured = [issuer.max_days or issuer.default_days for issuer in issuers if issuer.role == name]
-        max_days = min(max([DEFAULT_ROLE_MAX_DAYS, *configured]), MAX_LEAF_DAYS)
-        settings = {**role, "max_ttl": f"{24 * max_days}h"}
+        settings = {**role, "max_ttl": f"{24 * _compute_role_max_days(name, issuers)}h"}
         variant_settings = {**settings, "use_csr_common_name": False, "use_csr_sans": False}
         await engine.send_request("POST", f"roles/{name}{EXPLICIT_NAMES_ROLE_SUFFIX}", variant_settings)
         await engine.send_request("POST", f"roles/{name}", settings)

@@ -35,12 +35,14 @@ from acme_manager.domain.certificates.validation import check_csr_for_private_ca
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.limits.ca_rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.orders.causes import PRIVATE_CA
+from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
+from acme_manager.server.services.issuers.private_ca_roles import find_builtin_max_days
 from acme_manager.server.services.preflight.validation import (
     check_certificate_name,
     check_csr_or_key_type,
@@ -351,6 +353,9 @@ async def check_requested_lifetime(
     days = compute_lifetime_days_to_request(requested, config.default_days, config.max_days) if config else requested
     if errors or not days:
         return errors or [PreflightResult(check="lifetime", ok=True, detail="the CA chooses the lifetime")]
+    builtin_max_days = find_builtin_max_days(settings.config, request.params.issuer)
+    if builtin_max_days:
+        return [_check_builtin_lifetime(requested or days, builtin_max_days)]
     if get_ca_capabilities((await issuer.require_metadata()).caa_identities).takes_lifetime is False:
         remedy = (
             "remove 'days' from the request ('cert_days' in the agent's configuration): at this CA, the profile "
@@ -371,3 +376,13 @@ async def check_requested_lifetime(
             detail=f"a lifetime of {days} days will be requested; the CA may grant a different lifetime",
         )
     ]
+
+
+def _check_builtin_lifetime(days: int, max_days: int) -> PreflightResult:
+    if days <= max_days:
+        return PreflightResult(check="lifetime", ok=True, detail=f"the private CA allows a lifetime of {days} days")
+    remedy = f"set 'days' to {max_days} or less"
+    if max_days < MAX_LEAF_DAYS:
+        remedy += f". An administrator can raise the issuer's maximum lifetime, up to {MAX_LEAF_DAYS} days"
+    detail = f"the lifetime will be shortened to the issuer's maximum of {max_days} days"
+    return PreflightResult(check="lifetime", ok=None, detail=detail, remedy=remedy)

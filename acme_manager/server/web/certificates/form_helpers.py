@@ -46,6 +46,8 @@ from acme_manager.server.http_server.requests.bodies import decode_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.problems import build_problem_response
 from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.issuers.private_ca_roles import ROLES
+from acme_manager.server.services.private_ca.purposes import CertificatePurpose
 from acme_manager.server.web.rendering.forms import Form
 from acme_manager.server.web.rendering.page import (
     format_error_for_template,
@@ -93,6 +95,8 @@ _CHECKS_HIDDEN_IF_OK = {"certificate", "allowed"}  # the page already shows thei
 
 def parse_certificate_form(form: Form, current: Certificate | None = None) -> CertificateParams:
     """Convert a form to the API's parameters; `current` is the certificate to update. Raises InvalidRequest."""
+    if _is_for_client(form):
+        _require_one_identity_per_line(form)
     dns, http = parse_challenge_fields(form)
     domain, *alternative_names = parse_form_domains(form)
     return decode_json_body(
@@ -112,6 +116,24 @@ def parse_certificate_form(form: Form, current: Certificate | None = None) -> Ce
         ),
         CertificateParams,
     )
+
+
+def _is_for_client(form: Form) -> bool:
+    """Return True for the form of a client certificate. The edit form has no purpose, so the issuer's role counts."""
+    issuer = current_services().settings.issuers.get(form["issuer"])
+    role = ROLES.get(issuer.role, {}) if issuer else {}
+    return form["usage"] == CertificatePurpose.CLIENT or not role.get("server_flag", True)
+
+
+def _require_one_identity_per_line(form: Form) -> None:
+    """Refuse a name such as `Anna Smith`, which a list of domains would turn into two identities."""
+    for field in ("domain", "san"):
+        if "@" in form[field] or any("," in clean_pasted_names(line) for line in form[field].splitlines()):
+            raise InvalidRequest(
+                "a client's name is one identity without spaces, commas or @, such as anna-smith or "
+                "anna.example.com. Put each further name on a separate line",
+                field,
+            )
 
 
 def _read_typed_form_field(form: Form, name: str) -> str | int:

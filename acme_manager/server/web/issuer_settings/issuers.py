@@ -11,6 +11,7 @@ from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.config.model import AUTO, VAULT_PKI
 from acme_manager.common.config.stored_issuer import IssuerParams
 from acme_manager.common.errors import InvalidRequest, SettingsTestFailed
+from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.get_started import has_user_certificates
 from acme_manager.server.actions.issuer_settings import (
@@ -26,6 +27,7 @@ from acme_manager.server.actions.issuer_settings import (
     validate_issuer,
 )
 from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.services.issuers.private_ca_roles import DEFAULT_ROLE_MAX_DAYS
 from acme_manager.server.web.issuer_settings.saving import keep_audit_entry, require_editable
 from acme_manager.server.web.rendering.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.server.web.rendering.impact_confirmation import get_unconfirmed_impact, require_confirmed_impact
@@ -67,6 +69,7 @@ async def show_issuer_form(viewer: Viewer, form: Form, error: BaseException | No
         directory_urls=[known.ca_dir_url for known in KNOWN_CAS.values()],
         form=form,
         challenge_options=_list_challenge_options(form["challenge"]),
+        private_ca_days={"usual_limit": DEFAULT_ROLE_MAX_DAYS, "highest_limit": MAX_LEAF_DAYS},
         other_issuers=[name for name in sorted(config.issuers) if edited is None or name != edited.name],
         has_failed_test=isinstance(error, SettingsTestFailed),
         unconfirmed=get_unconfirmed_impact(error),

@@ -365,6 +365,8 @@ async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
         assert "private" not in page.id("in-issuer").text
         assert page.form(FORM).values["usage"] == "server"
         assert (await alice.get(f"{FORM}?issuer=private")).form(FORM).values["usage"] == "client"
+        for name in ("Anna Smith", "Smith, Anna", "worker\nAnna\u00a0Smith", "anna@example.com"):
+            assert "one identity" in (await send(alice, usage="client", domain=name)).wrong()["domain"]
         sent = await send(alice, usage="client", domain="worker", challenge="http:kvring")
         assert sent.goes_to == "certificate?owner=alice&issuer=private&domain=worker&usage=client&said=requested"
         sent = await send(alice, usage="client", domain="spiffe://example.com/payments/worker")
