@@ -122,6 +122,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | nodes publish the folders and errors of their daily backups; older leaders would not alert about them |
 | 34 | certificates in host reports have `pending_until`; older nodes would count such a delivery as failed |
 | 34 | endpoints have `confirmed_addresses`; older leaders would drop the field |
+| 34 | an offboarding in progress has `demoted_uid`; older leaders would not finish the demotion |
 """
 
 from __future__ import annotations
@@ -214,6 +215,7 @@ DNS_WAIT_PROGRESS = 33
 BACKUP_LOCATIONS = 34
 PENDING_DELIVERIES = 34
 CONFIRMED_ADDRESSES = 34
+DEMOTIONS = 34
 NEWEST = 34
 
 RECORD_OWNER = ".acme-manager"

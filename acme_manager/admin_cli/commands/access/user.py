@@ -15,12 +15,19 @@ from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
     describe_changes,
-    dry_run_option,
     end_if_dry_run,
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option
-from acme_manager.admin_cli.output import Columns, confirm, print_json, print_line, print_note, print_section
+from acme_manager.admin_cli.output import (
+    Columns,
+    can_prompt,
+    confirm,
+    print_json,
+    print_line,
+    print_note,
+    print_section,
+)
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count, format_time
 
@@ -79,18 +86,60 @@ def add_user(session: Session, name: str, role: str) -> None:
     _print_invitation(session, session.admin_client.post("/users", {"name": name, "role": _expand_role(role)}))
 
 
-@group.command("update", examples="acme-manager user update anna --role administrator")
+@group.command(
+    "update",
+    examples="""
+    acme-manager user update anna --role administrator
+    acme-manager user update ben --role viewer --in-use hand-over
+    """,
+)
 @_name_argument
 @click.option("--role", type=_ROLES, required=True, help=_ROLE_HELP)
-@dry_run_option
+@_hand_over_options
+@confirmation_options
 @click.pass_obj
-def update_user(session: Session, name: str, role: str) -> None:
-    """Change a user's role. Tokens that the user has created stay valid."""
+def update_user(session: Session, /, name: str, role: str, yes: bool, **choices: Any) -> None:
+    """Change a user's role.
+
+    With --role viewer, --in-use and --hand-over end or hand over the user's tokens and ACME accounts, as in 'user
+    remove'. Without these options, the credentials stay valid, and the command lists them.
+    """
+    has_choices = any(choices.values())
+    if has_choices and role != "viewer":
+        raise InvalidInput("--in-use and --hand-over need --role viewer")
     user = _find_user(session, name)
+    if has_choices:
+        _demote_user(session, user, choices, yes=yes)
+        return
+    if role == "viewer":
+        _warn_about_kept_credentials(session, user["name"], yes=yes)
     changes = {"role": _expand_role(role)}
     end_if_dry_run(session, f"Change the role of {user['name']}", objects=describe_changes(user, changes))
     user = session.admin_client.put(f"/users/{user['id']}/role", changes)
     session.print_result(user, f"{user['name']} now has the role {user['role']}.")
+
+
+def _warn_about_kept_credentials(session: Session, name: str, *, yes: bool) -> None:
+    review = session.admin_client.get("/access-review", {"api_key": name})
+    if not (review["tokens"] or review["acme_accounts"]):
+        return
+    if not session.json:
+        print_access_review(review)
+    print_note(
+        f"Warning: the tokens and ACME accounts of {name} keep all their permissions. To end them or take them over, "
+        "repeat the command with '--in-use end' or '--in-use hand-over'.",
+        "yellow",
+    )
+    if can_prompt() and not session.is_dry_run:
+        confirm(f"Make {name} a viewer who keeps these credentials?", yes=yes)
+
+
+def _demote_user(session: Session, user: JsonObject, choices: JsonObject, *, yes: bool) -> None:
+    name = user["name"]
+    review = session.admin_client.get("/access-review", {"api_key": name})
+    body = _confirm_choices(session, name, f"Make {name} a viewer", review, choices, yes=yes)
+    result = session.admin_client.post(f"/users/{user['id']}/demote", body)
+    _print_result(session, name, f"{name} now has the role viewer", result, is_invited=True)
 
 
 @group.command("reinvite", examples="acme-manager user reinvite anna")
@@ -175,10 +224,22 @@ def offboard_user(
     person = {"api_key" if key_holder else "user": name}
     review = client.get("/access-review", person)
     _warn_about_identity(name, review, key_holder=key_holder)
+    body = _confirm_choices(session, name, f"{'Remove' if is_invited else 'Offboard'} {name}", review, options, yes=yes)
+    result = client.post("/users/offboard", {**person, **body})
+    outcome = f"Removed {name}" if is_invited else f"Offboarded {name}"
+    if result["error"]:
+        outcome = f"The {'removal' if is_invited else 'offboarding'} of {name} is incomplete"
+    _print_result(session, name, outcome, result, is_invited=is_invited)
+
+
+def _confirm_choices(
+    session: Session, name: str, action: str, review: JsonObject, options: JsonObject, *, yes: bool
+) -> JsonObject:
+    """Show a person's credentials, and return the confirmed options as request fields. A dry run ends here."""
     if session.is_dry_run:
         session.print_details(review, print_access_review)
         print_note("Nothing was changed.")
-        return
+        raise click.exceptions.Exit
     if not session.json:
         print_access_review(review)
     ids_in_use = _list_ids_in_use(review)
@@ -190,17 +251,8 @@ def offboard_user(
         )
     kept_ids = {*options["hand_over"], *(ids_in_use if options["in_use"] == "hand-over" else ())}
     exception = f", except {len(kept_ids)} that you take over" if kept_ids else ""
-    confirm(
-        f"{'Remove' if is_invited else 'Offboard'} {name}, and end their credentials permanently{exception}?", yes=yes
-    )
-    body = {**person, **options, "in_use": (options["in_use"] or "").replace("-", "_")}
-    result = client.post("/users/offboard", body)
-    if session.json:
-        print_json(result)
-    else:
-        _print_result(name, result, is_invited=is_invited)
-    if result["error"]:
-        raise CliError(result["error"])
+    confirm(f"{action}, and end their credentials permanently{exception}?", yes=yes)
+    return {**options, "in_use": (options["in_use"] or "").replace("-", "_")}
 
 
 def _warn_about_identity(name: str, review: JsonObject, *, key_holder: bool) -> None:
@@ -226,10 +278,17 @@ def _list_ids_in_use(review: JsonObject) -> set[str]:
     return token_ids | {account["id"] for account in review["acme_accounts"] if account["certificates"]}
 
 
-def _print_result(name: str, result: JsonObject, *, is_invited: bool) -> None:
-    outcome = f"Removed {name}" if is_invited else f"Offboarded {name}"
+def _print_result(session: Session, name: str, outcome: str, result: JsonObject, *, is_invited: bool) -> None:
+    """Print what was ended and handed over. Raises CliError afterwards if the server has stopped early."""
+    if session.json:
+        print_json(result)
+    else:
+        _print_outcome(name, outcome, result, is_invited=is_invited)
     if result["error"]:
-        outcome = f"The {'removal' if is_invited else 'offboarding'} of {name} is incomplete"
+        raise CliError(result["error"])
+
+
+def _print_outcome(name: str, outcome: str, result: JsonObject, *, is_invited: bool) -> None:
     if result["ended"] or result["handed_over"] or not is_invited:
         ended = format_count(len(result["ended"]), "credential")
         outcome += f": {ended} ended, {len(result['handed_over'])} handed over"

@@ -1,4 +1,4 @@
-"""Reviews the access of a person, token or team, and offboards or readmits a person."""
+"""Reviews the access of a person, token or team, and offboards, demotes or readmits a person."""
 
 from __future__ import annotations
 
@@ -66,9 +66,17 @@ async def review_access(viewer: Viewer, *, user: str, api_key: str, token: str, 
 
 
 async def offboard_person(
-    viewer: Viewer, person: Person, *, hand_over: Collection[str], in_use: str, force: bool
+    viewer: Viewer,
+    person: Person,
+    *,
+    hand_over: Collection[str],
+    in_use: str,
+    force: bool,
+    end: Collection[str] = (),
+    demoted_uid: str = "",
 ) -> OffboardingResult:
     """Offboard a person, with an audit entry for each credential. Raises the errors of `Offboarding.offboard`."""
+    operation = "demotion" if demoted_uid else "offboarding"
     request = current_request()
     services = current_services()
     user = services.access.users.directory.find_actor(person.actor_name)
@@ -86,7 +94,7 @@ async def offboard_person(
             subject=subject,
             owner=owner,
             status=HTTPStatus.OK.value,
-            detail=f"offboarding of {person.name}",
+            detail=f"{operation} of {person.name}",
         )
 
     # A new leader must see every host and certificate, or it would take credentials for unused.
@@ -100,11 +108,25 @@ async def offboard_person(
         hand_over=hand_over,
         in_use=decision,
         force=force,
+        end=end,
+        demoted_uid=demoted_uid,
     )
     result = await services.access.offboarding.offboard(offboarding_request, record_step)
-    request.set_audit_detail(f"ended: {len(result.ended)}; handed over: {len(result.handed_over)}")
+    new_role = "role: viewer; " if demoted_uid else ""
+    request.set_audit_detail(f"{new_role}ended: {len(result.ended)}; handed over: {len(result.handed_over)}")
     request.failure = result.error
     return result
+
+
+async def demote_user(
+    viewer: Viewer, uid: str, *, hand_over: Collection[str], in_use: str, end: Collection[str] = ()
+) -> OffboardingResult:
+    """Make a user a viewer, and end or hand over the user's credentials. Raises the errors of `offboard_person`."""
+    viewer.require_admin()
+    person = current_services().access.users.get_user(uid).person
+    return await offboard_person(
+        viewer, person, hand_over=hand_over, in_use=in_use, force=False, end=end, demoted_uid=uid
+    )
 
 
 async def readmit_user(viewer: Viewer, name: str) -> None:

@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
 from acme_manager.server.actions.access.offboarding import (
     AccessReviewQuery,
+    demote_user,
     offboard_person,
     parse_person,
     readmit_user,
@@ -33,6 +34,7 @@ from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.server.services.access.offboarding.access_review import AccessReview
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardingRecord
+from acme_manager.server.services.access.offboarding.service import OffboardingResult
 
 routes = Blueprint("offboarding", __name__, url_prefix="/api/v1")
 
@@ -159,6 +161,14 @@ class OffboardingParams:
     force: bool = False
 
 
+@attrs.frozen(kw_only=True)
+class DemotionParams:
+    """The body of POST `/api/v1/users/{id}/demote`. Both fields are as in POST `/api/v1/users/offboard`."""
+
+    hand_over: tuple[str, ...] = ()
+    in_use: str = ""
+
+
 class NewTokenSecret(msgspec.Struct, frozen=True, kw_only=True):
     """The new secret of a token that was handed over, and the hosts that need it. It is shown only once."""
 
@@ -236,6 +246,29 @@ async def offboard_user() -> Response:
         in_use=params.in_use,
         force=params.force,
     )
+    return await _respond_with_result(result)
+
+
+@routes.post("/users/<id>/demote")
+@runs_on_leader("user.update")
+@describe_admin_route(
+    {200: OffboardingResponse},
+    body=DemotionParams,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+    preview="GET /api/v1/access-review",
+)
+async def demote_invited_user(id: str) -> Response:
+    """Make another user a viewer, and end or hand over the user's credentials.
+
+    The user keeps the API key. Tokens, ACME accounts and install commands end as in an offboarding. After a failure,
+    repeat the request.
+    """
+    params = await read_json_body(DemotionParams, strict=True)
+    viewer = Viewer.from_api_key(require_api_key())
+    return await _respond_with_result(await demote_user(viewer, id, hand_over=params.hand_over, in_use=params.in_use))
+
+
+async def _respond_with_result(result: OffboardingResult) -> Response:
     new_secrets = [
         NewTokenSecret(id=secret.token.id, token=secret.bearer, hosts=list(secret.hosts))
         for secret in result.new_secrets

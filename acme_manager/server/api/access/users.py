@@ -70,7 +70,8 @@ async def add_user() -> Response:
 async def change_user_role(id: str) -> Response:
     """Change the role of another user.
 
-    The user keeps the API key, and has to log in again. Tokens that the user has created stay valid.
+    The user keeps the API key, and has to log in again. Tokens that the user has created stay valid: to end
+    them or hand them over, use POST `/api/v1/users/{id}/demote`.
     """
     params = await read_json_body(UserRoleParams, strict=True)
     return json_response(await users.change_user_role(Viewer.from_api_key(require_api_key()), id, params.role))

@@ -1,4 +1,4 @@
-"""The pages that review the access of a person, token or team, and offboard a person."""
+"""The pages that review the access of a person, token or team, and offboard or demote a person."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from quart import Blueprint, Response
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.actions.access.offboarding import (
     AccessReviewQuery,
+    demote_user,
     offboard_person,
     parse_person,
     readmit_user,
@@ -23,6 +24,8 @@ from acme_manager.server.web.rendering.page import redirect_to, render_page
 from acme_manager.server.web.rendering.paging import paginate
 
 routes = Blueprint("ui_offboarding", __name__, url_prefix="/ui")
+
+_CHOICE_FIELD_PREFIX = "choice-"  # followed by the ID of a credential
 
 
 @routes.get("/offboarding")
@@ -69,9 +72,42 @@ async def submit_offboard(viewer: Viewer, form: Form) -> Response:
     current_request().set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
     form.require_typed_confirmation(person.name)
     result = await offboard_person(
-        viewer, person, hand_over=form.get_values("hand_over"), in_use=form["in_use"], force=form.is_checked("force")
+        viewer,
+        person,
+        hand_over=_list_chosen_ids(form, "hand_over"),
+        end=_list_chosen_ids(form, "end"),
+        in_use=form["in_use"],
+        force=form.is_checked("force"),
     )
-    return await render_page("access/offboarded.html", viewer, person=person, result=result)
+    return await render_page("access/offboarded.html", viewer, person=person, result=result, is_demotion=False)
+
+
+@form_page(routes, "user-demote", admin=True)
+async def show_demote_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Let an administrator choose what happens to the credentials of a user who becomes a viewer."""
+    user = current_services().access.users.get_user(form["id"])
+    review = await review_access(viewer, user="", api_key=user.name, token="", team="")
+    return await render_page("access/demote.html", viewer, user=user, review=review, form=form, failure=error)
+
+
+@show_demote_form.on_submit("user.update")
+async def submit_demote(viewer: Viewer, form: Form) -> Response:
+    """Make a user a viewer, and show the new secrets this once."""
+    person = current_services().access.users.get_user(form["id"]).person
+    result = await demote_user(
+        viewer,
+        form["id"],
+        hand_over=_list_chosen_ids(form, "hand_over"),
+        end=_list_chosen_ids(form, "end"),
+        in_use=form["in_use"],
+    )
+    return await render_page("access/offboarded.html", viewer, person=person, result=result, is_demotion=True)
+
+
+def _list_chosen_ids(form: Form, choice: str) -> list[str]:
+    """Return the credentials with a choice. A page of an earlier release lists their IDs in a field of that name."""
+    fields = (name for name in form if name.startswith(_CHOICE_FIELD_PREFIX) and form[name] == choice)
+    return [*(name.removeprefix(_CHOICE_FIELD_PREFIX) for name in fields), *form.get_values(choice)]
 
 
 @form_handler(routes, "user-readmit", "user.readmit")

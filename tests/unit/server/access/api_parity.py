@@ -133,6 +133,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /acme-key": ["POST /token/{token_id}/acme-key", "GET /token/{token_id}/acme-accounts"],
     "GET /users": ["GET /users"],
     "POST /users": ["POST /users"],
+    "GET /user-demote": ["GET /access-review"],
+    "POST /user-demote": ["POST /users/{id}/demote"],
     "POST /user-role": ["PUT /users/{id}/role"],
     "POST /user-reinvite": ["POST /users/{id}/reinvite"],
     "POST /invitation": ["POST /users/accept"],

@@ -446,6 +446,13 @@ ACCESS_API = (
     Route("GET /api/v1/users", OVERSEERS, given=harness.given_invited_user, shows="newcomer"),
     Route("POST /api/v1/users", ADMINISTRATOR, json={"name": "anna"}),
     Route(
+        "POST /api/v1/users/<id>/demote",
+        ADMINISTRATOR,
+        path="/api/v1/users/{user}/demote",
+        json={},
+        given=harness.given_invited_user,
+    ),
+    Route(
         "PUT /api/v1/users/<id>/role",
         ADMINISTRATOR,
         path="/api/v1/users/{user}/role",
@@ -888,6 +895,8 @@ ACCESS_PAGES = (
         form={"id": "{user}", "role": "administrator"},
         given=harness.given_invited_user,
     ),
+    Route("GET /ui/user-demote", ADMINISTRATOR, query={"id": "{user}"}, given=harness.given_invited_user),
+    Route("POST /ui/user-demote", ADMINISTRATOR, form={"id": "{user}"}, given=harness.given_invited_user),
     Route("POST /ui/user-reinvite", ADMINISTRATOR, form={"id": "{user}"}, given=harness.given_invited_user),
     Route("GET /ui/offboarding", OVERSEERS, given=harness.given_offboarded_user, shows="leaver"),
     Route("GET /ui/access-review", OVERSEERS, query={"team": "shop"}, shows=DOMAIN),

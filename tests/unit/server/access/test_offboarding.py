@@ -280,7 +280,10 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
         browser = await administrator(site.api)
         page = await browser.get("user-offboard?user=ann")
         assert ("db1" in page.text, "www.example.com" in page.text) == (True, True)
-        page = await browser.submit(page.form("user-offboard"), typed="ann", in_use="hand_over")
+        form = page.form("user-offboard")
+        assert (await browser.submit(form, typed="ann")).status == 409
+        undecided = {name for name in re.findall(r'name="(choice-[^"]+)"', page.text) if not form.values.get(name)}
+        page = await browser.submit(form, typed="ann", **dict.fromkeys(undecided, "hand_over"))
         assert f"Token ID: {site.tokens[0].id}" in page.id("new-secrets").text
         [new_bearer] = re.findall(r"[A-Za-z0-9+/]{100,}=*", page.text)
         bearers = (site.tokens[0].bearer, new_bearer, site.hosts[0].bearer)

@@ -14,6 +14,7 @@ import trio
 
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.common.config.model import ApiKey
+from acme_manager.common.errors import Unavailable
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
@@ -465,3 +466,58 @@ async def test_command_line(tmp_path, monkeypatch):
         repeated = await run_cli("user", "remove", "anna", "--dry-run", environ=admin)
         assert "user offboard anna --key-holder --dry-run" in repeated.stderr
         await run("whoami", anna, fails=True)
+
+
+async def add_administrator_with_tokens(api):
+    invitation = await invite(api, "anna")
+    key = await accept(api, invitation)
+    tokens = [await call(api, "POST", "/token", ACME_TOKEN, key=key, status=201) for _ in range(2)]
+    return invitation["user"]["id"], key, tokens
+
+
+async def is_token_valid(api, bearer):
+    return (await api.client.get("/api/v1/whoami", headers=bearer_headers(bearer))).status_code == 200
+
+
+@pytest.mark.parametrize("interface", ["browser", "command"])
+async def test_demotion_ends_or_hands_over_each_token(interface):
+    async with open_api() as api, audited(api), serving(api) as server:
+        uid, key, (kept, ended) = await add_administrator_with_tokens(api)
+        await call(api, "POST", f"/users/{uid}/demote", {"in_use": "end"}, key=key, status=409)
+        assert await is_token_valid(api, ended["token"])
+        if interface == "browser":
+            admin = await administrator(api)
+            form = (await admin.get(f"user-demote?id={uid}")).form("user-demote")
+            page = await admin.submit(form, **{f"choice-{kept['id']}": "hand_over", f"choice-{ended['id']}": "end"})
+            output = page.text
+        else:
+            environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+            update = partial(run_cli, "user", "update", "anna", "--role", "viewer", environ=environ)
+            assert "keep all their permissions" in (await update()).stderr
+            await update("--in-use", "end", "--dry-run")
+            assert await is_token_valid(api, ended["token"])
+            output = (await update("--hand-over", kept["id"], "--in-use", "end", "--yes")).stdout
+        [new_bearer] = re.findall(r"[A-Za-z0-9+/]{100,}=*", output)
+        bearers = (kept["token"], ended["token"], new_bearer)
+        assert [await is_token_valid(api, bearer) for bearer in bearers] == [False, False, True]
+        assert [user["role"] for user in await call(api, "GET", "/users", key=key)] == ["viewer"]
+
+
+@pytest.mark.parametrize(
+    ("failing_step", "data_format", "is_finished"),
+    [
+        ((Tokens, "revoke_token"), formats.DEMOTIONS, True),
+        ((Tokens, "revoke_token"), formats.DEMOTIONS - 1, False),
+        ((UserManagement, "set_role"), formats.DEMOTIONS, False),
+    ],
+)
+async def test_leader_finishes_a_demotion_that_has_changed_the_role(
+    failing_step, data_format, is_finished, monkeypatch
+):
+    async with open_api() as api:
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: data_format)
+        uid, _key, tokens = await add_administrator_with_tokens(api)
+        with mock.patch.object(*failing_step, side_effect=Unavailable("storage is down")):
+            await call(api, "POST", f"/users/{uid}/demote", {"in_use": "end"}, status=503)
+        await api.services.access.offboarding.finish_interrupted()
+        assert await is_token_valid(api, tokens[0]["token"]) is not is_finished

@@ -31,7 +31,7 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.pending_requests import PendingRequests
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.users.management import ActingAdministrator, UserManagement
-from acme_manager.server.services.access.users.store import User
+from acme_manager.server.services.access.users.store import User, UserRole
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.collections.declaration import Declaration, Retention
@@ -43,7 +43,7 @@ AuditRecorder = Callable[[str, AuditSubject, str], None]
 
 
 class InUseDecision(enum.StrEnum):
-    """What happens to the credentials that are in use, and were not chosen for a hand-over individually."""
+    """What happens to the credentials that are in use, and were not decided individually."""
 
     REFUSE = "refuse"
     HAND_OVER = "hand_over"
@@ -52,7 +52,10 @@ class InUseDecision(enum.StrEnum):
 
 @attrs.frozen(kw_only=True)
 class OffboardingRequest:
-    """Who is offboarded, and which administrator takes over. `force` accepts a person whom the server doesn't know."""
+    """Who is offboarded, and which administrator takes over. `force` accepts a person whom the server doesn't know.
+
+    `hand_over` and `end` are the individual choices. With `demoted_uid`, that invited user stays as a viewer.
+    """
 
     person: Person
     successor: CredentialOrigin
@@ -60,9 +63,11 @@ class OffboardingRequest:
     hand_over: Collection[str]
     in_use: InUseDecision
     force: bool
+    end: Collection[str] = ()
+    demoted_uid: str = ""
 
 
-class PendingOffboarding(msgspec.Struct, frozen=True, kw_only=True):
+class PendingOffboarding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What an administrator has confirmed: the credentials to end and to hand over, and the CSRs to cancel."""
 
     person: Person
@@ -70,6 +75,7 @@ class PendingOffboarding(msgspec.Struct, frozen=True, kw_only=True):
     ended_ids: tuple[str, ...]
     kept_ids: tuple[str, ...]
     csr_keys: tuple[str, ...]
+    demoted_uid: str = ""
 
 
 PENDING_OFFBOARDINGS = Declaration[PendingOffboarding](
@@ -141,10 +147,13 @@ class Offboarding:
             ended_ids=tuple(sorted(review.credentials.ids - kept_ids)),
             kept_ids=tuple(sorted(kept_ids)),
             csr_keys=tuple(certificate.key for certificate in review.pending_csrs),
+            demoted_uid=request.demoted_uid if self.deps.ring.get_data_format() >= formats.DEMOTIONS else "",
         )
         async with self.pending.record(compute_truncated_sha256(person.actor_name.casefold()), pending):
             if not person.has_api_key:
                 await self.users.offboard(person.name, request.successor.creator)
+            elif request.demoted_uid:
+                await self.invited_users.set_role(request.demoted_uid, UserRole.VIEWER, request.administrator)
             elif review.user is not None:
                 await self.invited_users.remove(review.user.uid, request.administrator)
             await self.tokens.wait_for_running_changes()
@@ -161,7 +170,9 @@ class Offboarding:
         has_access = (
             self.reviewer.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
         )
-        if has_access or self.invited_users.directory.find_actor(person.actor_name):
+        user = self.invited_users.directory.find_actor(person.actor_name)
+        is_removed_or_demoted = user is None or (user.uid == pending.demoted_uid and user.role is UserRole.VIEWER)
+        if has_access or not is_removed_or_demoted:
             return  # the request had no effect, or the person was readmitted
         review = await self.reviewer.review_person(person)
         kept_ids = set[str]() if self.users.is_offboarded(pending.successor.sso_user) else set(pending.kept_ids)
@@ -175,7 +186,8 @@ class Offboarding:
         )
 
         def record(action: str, subject: AuditSubject, owner: str) -> None:
-            detail = f"interrupted offboarding of {person.name} by {pending.successor.creator}"
+            operation = "demotion" if pending.demoted_uid else "offboarding"
+            detail = f"interrupted {operation} of {person.name} by {pending.successor.creator}"
             self.audit.record_action(actor=SYSTEM_ACTOR, action=action, subject=subject, owner=owner, detail=detail)
 
         await self._apply(pending, confirmed, record)
@@ -198,7 +210,8 @@ class Offboarding:
     def _check_person(self, request: OffboardingRequest, review: AccessReview) -> None:
         person = request.person
         if person.has_obtained(request.successor):
-            raise Conflict("you can't offboard yourself: ask another administrator")
+            action = "demote" if request.demoted_uid else "offboard"
+            raise Conflict(f"you can't {action} yourself: ask another administrator")
         if self.reviewer.has_valid_api_key(person) and review.user is not None:
             raise Conflict(
                 f"nothing was changed, because an admin API key in config.yml also has the name '{person.name}': "
@@ -248,7 +261,8 @@ class Offboarding:
                 f"'{request.person.name}'. Take the IDs from the list of this person's credentials",
                 "hand_over",
             )
-        undecided_ids = [credential_id for credential_id in credentials.ids_in_use if credential_id not in kept_ids]
+        decided_ids = kept_ids.union(request.end)
+        undecided_ids = [credential_id for credential_id in credentials.ids_in_use if credential_id not in decided_ids]
         if undecided_ids and request.in_use is InUseDecision.REFUSE:
             raise Conflict(
                 "nothing was changed, because these credentials are in use, or their usage is unknown: "
@@ -300,7 +314,7 @@ class Offboarding:
             for account in (await self.reviewer.find_credentials_of_person(person)).accounts:
                 await self._end_account(account, result, record)
         except AcmeManagerError as error:
-            result.error = f"new ACME accounts of '{person.name}' may remain: {error}. Repeat the offboarding"
+            result.error = f"new ACME accounts of '{person.name}' may remain: {error}. Repeat the request"
 
     async def _hand_over_accounts(
         self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
@@ -332,7 +346,7 @@ class Offboarding:
             except AcmeManagerError as error:
                 if not result.new_secrets:
                     raise
-                result.error = f"the token {token.id} was not handed over: {error}. Repeat the offboarding"
+                result.error = f"the token {token.id} was not handed over: {error}. Repeat the request"
                 return
             record("token.hand_over", token, token.username)
             result.handed_over.append(token.id)
