@@ -216,6 +216,7 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
         "alert-silence",
         "offboarding",
         "user-offboard",
+        "user-demote",
         "access-review",
         "restore-review",
         "users",

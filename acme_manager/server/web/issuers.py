@@ -22,6 +22,7 @@ from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.catalogue.views import CatalogueQuery
 from acme_manager.server.services.issuers.health import IssuerHealth
+from acme_manager.server.services.issuers.private_ca_roles import find_builtin_max_days
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.page import CommonPageQuery, render_page_or_json
 from acme_manager.server.web.rendering.paging import paginate
@@ -94,6 +95,8 @@ async def show_issuer_page() -> Response:
         viewer,
         issuer.record,
         issuer=issuer,
+        max_days=find_builtin_max_days(current_services().settings.config, issuer.config.name)
+        or issuer.config.max_days,
         inheritance=await describe_issuer_inheritance(issuer.config) if viewer.admin else "",
         limit_labels=CA_RATE_LIMIT_LABELS,
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from urllib.parse import urlencode
 
+from playwright.sync_api import Page
+
 from tests.browser.browser_user import BrowserUser
 from tests.browser.demo import SHOP
 from tests.browser.endpoints import build_endpoint_id
@@ -239,6 +241,7 @@ def _team_member_scenes(site: ServerThread[Stage], visitors: Visitors, admin: Br
     yield Scene("user-link", admin, "users", fill("name", "anna"), invite)
     yield Scene("user-invitation", admin, "users", fill("name", "ben"), invite, _open_invitation_link)
     yield Scene("users", admin, "users")
+    yield Scene("user-demote", admin, "users", _open_demotion_form)
     yield Scene("user-remove", admin, "user-offboard?api_key=anna")
     yield Scene("user-offboard", admin, "user-offboard?user=alice")
     yield Scene("user-offboarded", admin, "user-offboard?user=alice", fill("typed", "alice"), submit("Offboard"))
@@ -255,6 +258,10 @@ def _cluster_scenes(site: ServerThread[Stage], admin: BrowserUser) -> Iterator[S
     site.run(stage.leader.program.kill)
     yield Scene("cluster-quorum-lost", admin, "", wait_for("Quorum lost"))
     yield Scene("cluster-read-only", admin, "certificates", wait_for("read-only"))
+
+
+def _open_demotion_form(page: Page) -> None:
+    page.goto(page.locator("a[href^=user-demote]").first.evaluate("link => link.href"))
 
 
 def _open_invitation_link(page) -> None:

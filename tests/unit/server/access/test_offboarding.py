@@ -282,7 +282,7 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
         assert ("db1" in page.text, "www.example.com" in page.text) == (True, True)
         form = page.form("user-offboard")
         assert (await browser.submit(form, typed="ann")).status == 409
-        undecided = {name for name in re.findall(r'name="(choice-[^"]+)"', page.text) if not form.values.get(name)}
+        undecided = {name for name in re.findall(r'name="(choice-[^"]+)"', page.body) if not form.values.get(name)}
         page = await browser.submit(form, typed="ann", **dict.fromkeys(undecided, "hand_over"))
         assert f"Token ID: {site.tokens[0].id}" in page.id("new-secrets").text
         [new_bearer] = re.findall(r"[A-Za-z0-9+/]{100,}=*", page.text)

@@ -481,7 +481,7 @@ async def is_token_valid(api, bearer):
 
 @pytest.mark.parametrize("interface", ["browser", "command"])
 async def test_demotion_ends_or_hands_over_each_token(interface):
-    async with open_api() as api, audited(api), serving(api) as server:
+    async with open_api() as api, audited(api), serving(api.app) as server:
         uid, key, (kept, ended) = await add_administrator_with_tokens(api)
         await call(api, "POST", f"/users/{uid}/demote", {"in_use": "end"}, key=key, status=409)
         assert await is_token_valid(api, ended["token"])

@@ -7,6 +7,7 @@ from unittest import mock
 
 import msgspec
 import pytest
+from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import Conflict
@@ -118,7 +119,7 @@ async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch
     async def resolve(host):
         return {ip_address(FIREWALL if host == "gate.example.test" else NAS)}
 
-    async with open_monitor(common=COMMON) as monitor, serving(monitor.api) as server:
+    async with open_monitor(common=COMMON) as monitor, serving(monitor.api.app) as server:
         monkeypatch.setattr(monitor.api.services.endpoints.checker._prober, "resolve", resolve)
         params = certificate_params(domain=SHOP, san="gate.example.test", name="web")
         await monitor.api.harness.certificates.request(ALICE, params)
@@ -135,9 +136,10 @@ async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch
 
         text = f"version: 1\nendpoints:\n- owner: alice\n  address: {NAS}\n"
         assert "confirmed_addresses" in (await site.run("diff", text)).stderr
-        assert await site.apply(f"{text}  confirmed_addresses: [{NAS}]")
-        assert not await site.apply(text)
-        assert not await site.apply((await site.run("export")).stdout)
+        with capture_logs():  # the server's log would mix with the command's output
+            assert await site.apply(f"{text}  confirmed_addresses: [{NAS}]")
+            assert not await site.apply(text)
+            assert not await site.apply((await site.run("export")).stdout)
         assert await list_confirmed(monitor) == {
             f"{SHOP}:443": [NAS],
             f"{SHOP}:8443": [NAS],

@@ -42,7 +42,7 @@ async def test_recipients_are_changed_without_retyping_or_showing_the_password()
 
 
 async def test_stored_password_is_never_sent_to_a_changed_server(tmp_path):
-    async with open_api() as api, serving(api) as server:
+    async with open_api() as api, serving(api.app) as server:
         await save(api, type="email", url=URL)
         admin = await administrator(api)
         form = (await admin.get(EDIT_PAGE)).form("receiver-edit")
