@@ -103,9 +103,9 @@ async def test_mail_reaches_accepted_recipients_and_reports_rejected_ones() -> N
         assert [people for people, _ in box.letters] == [["ann@example.com"], ["ben@intranet"]]
         failures = {failure.name: (failure.reason, failure.refused) for failure in report.failed.values()}
         assert failures == {
-            "joe@example.com": ("550 5.1.1 no such user", True),
-            "eve@example.com": ("451 4.7.1 greylisted", False),
-            "joe@office": ("550 5.1.1 no such user", True),
+            "joe@example.com": ("550 5.1.1 no such user (from 127.0.0.1)", True),
+            "eve@example.com": ("451 4.7.1 greylisted (from 127.0.0.1)", False),
+            "joe@office": ("550 5.1.1 no such user (from 127.0.0.1)", True),
         }
         box.answers, (eve,) = {}, (id for id, failure in report.failed.items() if not failure.refused)
         again = f"{to}joe@example.com;ann@example.com,eve@example.com&cc=cc@example.com"

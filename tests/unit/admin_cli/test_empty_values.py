@@ -22,7 +22,8 @@ def parse(name, command, *options):
     arguments = []
     for parameter in command.params:
         if parameter.required and parameter.opts[0] not in options:
-            arguments += ["x"] if isinstance(parameter, click.Argument) else [parameter.opts[0], "x"]
+            value = parameter.type.choices[0] if isinstance(parameter.type, click.Choice) else "x"
+            arguments += [value] if isinstance(parameter, click.Argument) else [parameter.opts[0], value]
     return command.make_context(name, [*arguments, *options])
 
 

@@ -480,6 +480,11 @@ async def given_invited_user(scene: Scene) -> None:
     scene.values["user"] = invitation["user"]["id"]
 
 
+async def given_invited_administrator(scene: Scene) -> None:
+    invitation = await Caller(scene).json("POST", "/users", {"name": "deputy", "role": "administrator"}, status=201)
+    scene.values["user"] = invitation["user"]["id"]
+
+
 async def given_offboarded_user(scene: Scene) -> None:
     await scene.services.access.offboarding.users.offboard("leaver", "API key")
 

@@ -29,6 +29,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.server.services.access.users.store import User, UserRole
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.server.services.hosts.status.evaluator import build_host_alert_key
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
@@ -138,6 +139,14 @@ async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]
         await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
         await api.services.receivers.save_receiver("planted", lambda _: receiver)
+        user = User(
+            uid="planted",
+            name="colleague",
+            role=UserRole.ADMINISTRATOR,
+            invited_at=api.services.clock.now(),
+            inviters=("API key",),
+        )
+        await api.services.access.users.directory.collection.edit(user.uid, lambda _: user)
         await api.services.activity.fetches.flush()
         await api.harness.base.collections.flush()  # or the first request would store the changes of the set-up
         yield api

@@ -25,7 +25,7 @@ FORMS = {
     *("token-rotate", "token-limit", "token-extend", "agent-token-create", "acme-client-create", "host-lock-out"),
     *("private-ca", "private-ca-revoke", "root-add", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
-    *("receiver-edit", "receiver-delete"),
+    *("receiver-edit", "receiver-delete", "user-demote"),
     *("issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"),
     *("acme-client-refuse", "acme-clients-clear"),
 }
