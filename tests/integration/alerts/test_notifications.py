@@ -21,12 +21,11 @@ import yaml
 from markdown_it import MarkdownIt
 
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.notifications.email_settings import EmailSettings, change_email_url
 from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.server.notifiers import send
 from acme_manager.server.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver
-from acme_manager.server.web.notifications.receiver_form import parse_receiver_form
-from acme_manager.server.web.rendering.forms import Form
 from tests.support import tls
 from tests.support.faults import Reply, Request, faulty_server
 from tests.support.preloaded_script import preloaded
@@ -295,13 +294,18 @@ async def test_example_urls_from_the_manual_work_for_stored_receivers(tmp_path: 
     ]
 
 
-async def test_email_form_builds_a_url_that_delivers() -> None:
+async def test_edited_email_settings_build_a_url_that_delivers() -> None:
     async with mailbox() as box:
         box.answers = {"EHLO": "250-here\r\n250 AUTH PLAIN"}
-        fields = {"type": "email", "smtp_server": f"127.0.0.1:{box.smtp}", "smtp_security": "insecure"}
-        fields |= {"smtp_user": "acme@gmail.com", "smtp_password": "p@s:s?&/%41#"}
-        fields |= {"sender": "acme@example.com", "recipients": "ann+acme@example.com"}
-        url = parse_receiver_form(Form({name: (value,) for name, value in fields.items()}), is_new=True).url
+        settings = EmailSettings(
+            smtp_server=f"127.0.0.1:{box.smtp}",
+            smtp_security="insecure",
+            smtp_user="acme@gmail.com",
+            sender="acme@example.com",
+            recipients="old@example.com",
+        )
+        url = change_email_url("", settings, "p@s:s?&/%41#")
+        url = change_email_url(url, EmailSettings(recipients="ann+acme@example.com"), "")
         validate_receiver(StoredReceiver(name="mail", to=url))
         assert not (await send_via_apprise(url, message(), {}, restricted=True)).failed
     assert [people for people, _ in box.letters] == [["ann+acme@example.com"]]
