@@ -23,9 +23,13 @@ def plan_hook_trial(config: AgentConfig, identities: Sequence[str]) -> HookTrial
     """Return the commands that would follow a renewal of these certificates. Blocks."""
     common = config.common
     own_commands = {identity: entry.post_cmd_run for identity, entry in config.certificates_by_identity.items()}
+    export_commands = {
+        entry.identity: [export.post_cmd_run for export in entry.exports if export.post_cmd_run]
+        for entry in config.certificates
+    }
     skip_reasons = {}
     for identity in identities:
-        if not (own_commands.get(identity) or common.post_cmd_run):
+        if not (own_commands.get(identity) or export_commands.get(identity) or common.post_cmd_run):
             skip_reasons[identity] = "no post_cmd_run is configured"
         elif not common.cmd_enabled:
             skip_reasons[identity] = "cmd_enabled is not set"
@@ -38,4 +42,9 @@ def plan_hook_trial(config: AgentConfig, identities: Sequence[str]) -> HookTrial
         for text, hooks_by_identity in hooks_by_command.items()
         if text and hooks_by_identity
     }
+    for identity in deployments:
+        for text in export_commands.get(identity, ()):
+            command = HookCommand(text=text, timeout=common.post_cmd_timeout, shell=common.cmd_shell)
+            if identity not in identities_by_command.setdefault(command, []):
+                identities_by_command[command].append(identity)
     return HookTrial(identities_by_command=identities_by_command, skip_reasons=skip_reasons)

@@ -98,6 +98,11 @@ class HookRunner:
                 problems += await self._roll_back_and_retry_command(command, hooks_by_identity)
         return problems
 
+    async def run_export_command(self, command_line: str, identity: str) -> list[str]:
+        """Run the `post_cmd_run` of one of a certificate's exports, and return its errors."""
+        command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
+        return await self._run_and_log_command(command, [identity])
+
     async def record_verification_results(
         self, faults: Mapping[str, str], serving_other_certificate: Collection[str]
     ) -> dict[str, str]:

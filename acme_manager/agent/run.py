@@ -37,6 +37,7 @@ from acme_manager.agent.destinations.results import (
     summarize_delivery_pass,
 )
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
+from acme_manager.agent.exports import update_exports
 from acme_manager.agent.failed_requests import track_failed_requests
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.retained_keys import delete_expired_keys
@@ -414,8 +415,12 @@ class AgentRunner:
         prepared = await self._merge_received_certificates(prepared, executor)
         problem_steps += await self.trust_files.update_all_issuers(prepared.context)
 
-        deployed = hooks.due_deployments.keys()
+        deployed = set(hooks.due_deployments)
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
+        exports = await update_exports(hooks)  # after the commands, which may have caused a rollback
+        deployed |= exports.reloaded
+        problem_steps += exports.problems
+        command_errors += exports.command_errors
         await track_failed_requests(prepared, step_results)
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
@@ -439,7 +444,7 @@ class AgentRunner:
         with collecting_state_write_errors(problems):
             if not pre_command_errors:
                 problems += await revoke_replaced_versions(
-                    prepared.context, verification.not_revocable, verification.not_seen
+                    prepared.context, {*verification.not_revocable, *exports.failed}, verification.not_seen
                 )
 
         exit_code = _compute_run_exit_code(command_errors, problems)

@@ -229,7 +229,7 @@ def _format_tlsa_records(prepared: PreparedRun, row: StatusRow, addresses: Seque
     configured = prepared.context.config.certificates_by_identity.get(row.certificate)
     server = prepared.plan_input.server
     server_certificate = None if isinstance(server, FailedServerQuery) else server.get(row.certificate)
-    ports = parse_check_ports(configured.check) if configured else set()
+    ports = parse_check_ports(" ".join(configured.check_addresses)) if configured else set()
     if not ports:
         ports = parse_check_ports(" ".join(addresses)) & {SMTP_PORT, HTTPS_PORT}
     keeps_key = (configured and configured.key_renewal is KeyRenewal.KEEP) or (

@@ -19,6 +19,7 @@ import attrs
 
 from acme_manager.agent.config.model import (
     AgentConfig,
+    CertificateExport,
     CertificateFileFormat,
     CommonSection,
     ConfiguredCertificate,
@@ -44,9 +45,11 @@ _IGNORED_IN_PULL_MODE = {
 }
 _TEMPORARY_FOLDERS = ("/tmp", "/var/tmp")  # noqa: S108 only compared
 _NEEDS_COMMANDS = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
+_NEEDS_KEYSTORE = "has no effect: add 'pkcs12' or 'jks' to 'formats'"
+_KEYSTORE_FORMATS = frozenset({CertificateFileFormat.PKCS12, CertificateFileFormat.JKS})
 _NEEDS_DEPLOY = "has no effect: files are only installed with 'certificate_deploy: true' in 'common'"
 _COMMON_FILE_SETTINGS = ("certificate_file_perm", "certificate_keyfile_perm", "certificate_plain_files", "reload")
-_ENTRY_FILE_SETTINGS = ("formats", "key_format", "owner", "group", "check", "post_cmd_run", "rollback")
+_ENTRY_FILE_SETTINGS = ("formats", "key_format", "owner", "group", "check", "post_cmd_run", "rollback", "exports")
 
 
 def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]) -> Iterator[SettingError]:
@@ -56,6 +59,9 @@ def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]
     for index, entry in enumerate(config.certificates):
         for key, message in _keep_first_warning_per_key(_find_ineffective_certificate_settings(entry, config.common)):
             yield ("certificate", index, key), message
+        for export_index, export in enumerate(entry.exports):
+            for key, message in _find_ineffective_export_settings(export, config.common):
+                yield ("certificate", index, "exports", export_index, key), message
     used_destinations = {name for entry in config.certificates for name in entry.destinations}
     for index, name in enumerate(config.destinations):
         if name not in used_destinations:
@@ -123,7 +129,9 @@ def _find_ineffective_command_settings(config: AgentConfig) -> Iterator[_KeyWarn
     if not common.cmd_enabled:
         for key in _list_non_default_keys(common, ["pre_cmd_run", "post_cmd_run", "reload"]):
             yield key, _NEEDS_COMMANDS
-    has_post_command = common.post_cmd_run or any(entry.post_cmd_run for entry in config.certificates)
+    has_post_command = common.post_cmd_run or any(
+        entry.post_cmd_run or any(export.post_cmd_run for export in entry.exports) for entry in config.certificates
+    )
     if _list_non_default_keys(common, ["pre_cmd_timeout"]) and not common.pre_cmd_run:
         yield "pre_cmd_timeout", "has no effect: set 'pre_cmd_run', or remove this setting"
     if _list_non_default_keys(common, ["post_cmd_timeout"]) and not (has_post_command or common.reload):
@@ -152,6 +160,13 @@ def _find_ineffective_certificate_settings(
     yield from _find_ineffective_keystore_settings(entry)
 
 
+def _find_ineffective_export_settings(export: CertificateExport, common: CommonSection) -> Iterator[_KeyWarning]:
+    if export.post_cmd_run and not common.cmd_enabled:
+        yield "post_cmd_run", _NEEDS_COMMANDS
+    if export.format_password and _KEYSTORE_FORMATS.isdisjoint(export.formats):
+        yield "format_password", _NEEDS_KEYSTORE
+
+
 def _find_ineffective_key_renewal(entry: ConfiguredCertificate, common: CommonSection) -> Iterator[_KeyWarning]:
     if entry.key_renewal is KeyRenewal.RENEW and entry.install:
         remedy = "the server generates a new key at each renewal unless the certificate has 'reuse_key'"
@@ -161,9 +176,9 @@ def _find_ineffective_key_renewal(entry: ConfiguredCertificate, common: CommonSe
 
 
 def _find_ineffective_keystore_settings(entry: ConfiguredCertificate) -> Iterator[_KeyWarning]:
-    if not {CertificateFileFormat.PKCS12, CertificateFileFormat.JKS} & set(entry.formats):
+    if _KEYSTORE_FORMATS.isdisjoint(entry.formats):
         for key in _list_non_default_keys(entry, ["format_password", "format_alias"]):
-            yield key, "has no effect: add 'pkcs12' or 'jks' to 'formats'"
+            yield key, _NEEDS_KEYSTORE
     if entry.pkcs12_legacy and CertificateFileFormat.PKCS12 not in entry.formats:
         yield "pkcs12_legacy", "has no effect: add 'pkcs12' to 'formats'"
     if entry.pkcs12_legacy and not entry.format_password:

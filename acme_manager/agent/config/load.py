@@ -142,6 +142,7 @@ def load_agent_config(
             reader.errors += reader.add_file_positions(
                 _validate_destination_references(common, certificates, destinations)
             )
+            reader.errors += reader.add_file_positions(_validate_exports(common, certificates))
     if reader.errors or common is None:
         raise ConfigInvalid(str(path), reader.errors)
     config = AgentConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
@@ -296,6 +297,22 @@ def _validate_destination_references(
                 ("common", "certificate_dir"),
                 ("is missing: certificates are installed there before they are delivered to destinations"),
             )
+
+
+def _validate_exports(common: CommonSection, certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
+    folders = set()
+    for entry_index, certificate in enumerate(certificates):
+        for index, export in enumerate(certificate.exports):
+            steps = ("certificate", entry_index, "exports", index)
+            if common.certificate_dir is None:
+                yield steps, "needs 'certificate_dir' in 'common', where the certificate is installed first"
+            elif export.folder.is_relative_to(common.certificate_dir):
+                yield (*steps, "folder"), "must be outside 'certificate_dir'"
+            if export.folder in folders:
+                yield (*steps, "folder"), "is already the folder of another export: give each export its own folder"
+            folders.add(export.folder)
+            if problem := _describe_command_syntax_error(export.post_cmd_run, common):
+                yield (*steps, "post_cmd_run"), problem
 
 
 def _validate_certificate_settings(

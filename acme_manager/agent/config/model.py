@@ -97,6 +97,19 @@ class KeyRenewal(enum.StrEnum):
 
 
 @attrs.frozen(kw_only=True)
+class CertificateExport:
+    """`certificate[].exports[]`: a folder with the certificate's files for one service on this host."""
+
+    folder: Annotated[Path, _parse_export_folder]
+    formats: Annotated[tuple[CertificateFileFormat, ...], _parse_file_formats] = ()  # besides key and full chain
+    format_password: str = attrs.field(default="", repr=False)
+    owner: Annotated[str, _parse_name_or_id] = ""
+    group: Annotated[str, _parse_name_or_id] = ""  # may read the key
+    post_cmd_run: str = ""  # after the files in the folder have changed
+    check: Annotated[str, parse_check_addresses] = ""
+
+
+@attrs.frozen(kw_only=True)
 class ConfiguredCertificate(CertificateParams):
     """`certificate[]`: a certificate that this host needs, with its request fields and installation settings."""
 
@@ -115,9 +128,10 @@ class ConfiguredCertificate(CertificateParams):
     owner: str = ""  # of the files, a name or a number; empty: existing files keep theirs
     group: str = ""
     # host:port[/protocol] that should serve it after the post command; several have blanks between them.
-    check: Annotated[str, _parse_check_addresses] = ""
+    check: Annotated[str, parse_check_addresses] = ""
     post_cmd_run: str = ""  # after this certificate has changed, in addition to common.post_cmd_run
     rollback: bool = False  # return to the previous version if the post command fails
+    exports: tuple[CertificateExport, ...] = ()
     destinations: tuple[str, ...] = ()  # get it one after the other, by their names
     device_key: bool = False  # its only destination makes the key, which never leaves it
 
@@ -133,6 +147,12 @@ class ConfiguredCertificate(CertificateParams):
         `bundle: false` in a pull-only agent's request has never removed a chain, on which services may depend.
         """
         return True if self.install and self.bundle else None
+
+    @property
+    def check_addresses(self) -> list[str]:
+        """The addresses in `check` of the entry and of its exports."""
+        checks = (self.check, *(export.check for export in self.exports))
+        return list(dict.fromkeys(address for check in checks for address in check.split()))
 
     @property
     def alias(self) -> str:
@@ -329,7 +349,7 @@ def _parse_san_list(value: Any) -> str:
     return names
 
 
-def _parse_check_addresses(value: Any) -> str:
+def parse_check_addresses(value: Any) -> str:
     """Parse `check` addresses, given as a list or separated by commas or spaces."""
     if not isinstance(value, list):
         value = [value] if "-----" in readers.read_string(value) else re.split(r"[\s,]+", value.strip())
@@ -341,6 +361,17 @@ def _parse_file_formats(value: Any) -> tuple[CertificateFileFormat, ...]:
     if unknown:
         raise ValueError(f"may only contain {', '.join(CertificateFileFormat)}")
     return tuple(dict.fromkeys(CertificateFileFormat(name) for name in value))
+
+
+def _parse_export_folder(value: Any) -> Path:
+    folder = readers.read_absolute_path(value)
+    if ".." in folder.parts:
+        raise ValueError("must be a path without '..'")
+    return folder
+
+
+def _parse_name_or_id(value: Any) -> str:
+    return str(value) if type(value) is int else readers.read_string(value)
 
 
 def _parse_destination_name(value: Any) -> str:
@@ -400,6 +431,7 @@ register_section(InstallEntry, hidden_fields=attrs.fields_dict(CertificateParams
 register_required_keys(
     {
         "domain": "the main domain name of the certificate",
+        "folder": "the absolute path of a folder",
         "issuer": "the name of an issuer on the server",
         "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
     },

@@ -110,6 +110,11 @@ def _list_configured_commands(
         (("certificate", index, "post_cmd_run"), certificate.post_cmd_run)
         for index, certificate in enumerate(certificates)
     ]
+    texts += [
+        (("certificate", entry_index, "exports", index, "post_cmd_run"), export.post_cmd_run)
+        for entry_index, certificate in enumerate(certificates)
+        for index, export in enumerate(certificate.exports)
+    ]
     return ((steps, HookCommand(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
 
 

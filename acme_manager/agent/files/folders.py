@@ -230,11 +230,12 @@ def lock_folder(folder: Path) -> Iterator[None]:
     OSError, also if another agent does not release the lock in time.
     """
     with _open_folder_descriptor(folder) as descriptor:
-        _acquire_flock(descriptor, folder)
+        acquire_folder_lock(descriptor, folder)
         yield
 
 
-def _acquire_flock(descriptor: int, folder: Path) -> None:
+def acquire_folder_lock(descriptor: int, folder: Path) -> None:
+    """Lock an open folder until the descriptor is closed. Raises OSError as `lock_folder` does."""
     deadline = time.monotonic() + _LOCK_TIMEOUT_SECONDS
     while True:
         try:

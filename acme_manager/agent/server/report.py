@@ -191,8 +191,8 @@ def _build_certificate_report_entry(
     server_certificate = state.server_certificate
     entry = state.entry
     fingerprint = state.disk.fingerprint
-    if configured is not None and configured.check:
-        addresses = configured.check.split()
+    if configured is not None and configured.check_addresses:
+        addresses = configured.check_addresses
     request = None if configured is None or configured.install else configured
     name_source = next(
         (candidate for candidate in (request, server_certificate, entry, configured) if candidate and candidate.domain),

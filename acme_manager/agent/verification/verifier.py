@@ -200,7 +200,7 @@ class DeploymentVerifier:
         """
         common = config.common
         with_check = [
-            certificate for certificate in config.certificates if certificate.check and common.certificate_dir
+            certificate for certificate in config.certificates if certificate.check_addresses and common.certificate_dir
         ]
         if not (with_check or common.verify or common.discover):
             self._metrics.served.remove_stale_series()
@@ -350,7 +350,7 @@ class DeploymentVerifier:
         evidence: _Evidence,
     ) -> TlsProbeResult | None:
         """Probe the servers in a certificate's `check`. Return None if the certificate is not installed."""
-        addresses = certificate.check.split()
+        addresses = certificate.check_addresses
         known = evidence[certificate.identity]
         results: list[TlsProbeResult] = []
         with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, CHECK_TIMEOUT_SECONDS) as outcome:
@@ -402,7 +402,7 @@ class DeploymentVerifier:
             _log.warning(
                 event,
                 certificate=certificate.identity,
-                check=certificate.check,
+                check=" ".join(addresses),
                 err=result.message,
                 alerted_as="not_served",
             )
