@@ -49,6 +49,10 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
 
+_OTHER_TARGETS_ADVICE = (
+    "For another service, end the command with `sudo sh -s -- -target=container`, or java, mail or files"
+)
+
 
 def set_up_web_server(session: SetupSession, dialogue: SettingPrompter) -> int:
     """Run or retry the install command, and return the exit code. Raises AcmeManagerError."""
@@ -64,7 +68,7 @@ def set_up_web_server(session: SetupSession, dialogue: SettingPrompter) -> int:
             _print_dry_run(plan, places)
             return 0
         if server and not confirm(dialogue, _format_question(plan, server), assume_yes=flags.yes):
-            print("Nothing was changed. You can run the same command again.")
+            print(f"Nothing was changed. You can run the same command again.\n{_OTHER_TARGETS_ADVICE}.")
             return 1
     with (
         defer_interruption() as interruption,
@@ -101,7 +105,7 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
         raise Conflict(
             f"this host has none of {supported}. Install one and run "
             "the install command again. To get only the certificate files, end the install command with "
-            f"`sudo sh -s -- -web-server={NO_WEB_SERVER}`"
+            f"`sudo sh -s -- -web-server={NO_WEB_SERVER}`. {_OTHER_TARGETS_ADVICE}"
         )
 
     def validate_web_server_name(text: str) -> str:

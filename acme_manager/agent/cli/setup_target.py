@@ -23,6 +23,7 @@ from acme_manager.agent.cli.setup_session import (
 from acme_manager.agent.setup.agent_files import HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.local import plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -30,7 +31,9 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.targets.model import Target, TargetGroup
 
-_PLANNERS: Mapping[TargetGroup, Callable[[TargetRequest], TargetPlan]] = {}
+_PLANNERS: Mapping[TargetGroup, Callable[[TargetRequest], TargetPlan]] = {
+    TargetGroup.LOCAL: plan_local_target,
+}
 
 
 def set_up_target(session: SetupSession, target: Target, prompter: SettingPrompter) -> int:

@@ -202,6 +202,8 @@ def _revert_agent(places: AgentInstallation, files: Mapping[Path, str | None], *
         else:
             write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
     if places.has_systemd_service:  # restart with the restored files, or stop if there are none
+        if any(path.parent.name == f"{AGENT_SERVICE}.service.d" for path in files):
+            run_host_command(["systemctl", "daemon-reload"])
         if not places.config.exists() and not was_enabled:
             run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
+
+_DROP_IN_FILE = f"etc/systemd/system/{AGENT_SERVICE}.service.d/exports.conf"
+_READ_ONLY_SETTINGS = ("ProtectSystem", "ProtectHome", "ReadOnlyPaths")
+_HIDDEN_FOLDERS = {"ProtectHome": ("/home", "/root", "/run/user"), "PrivateTmp": ("/tmp", "/var/tmp")}  # noqa: S108
 
 
 def is_agent_service_enabled(places: AgentInstallation) -> bool:
@@ -22,3 +31,40 @@ def start_agent_service(places: AgentInstallation) -> None:
     if places.has_systemd_service:
         run_host_command(["systemctl", "enable", AGENT_SERVICE])
         run_host_command(["systemctl", "restart", AGENT_SERVICE])
+
+
+def read_unit_properties(unit: str, *names: str) -> Mapping[str, str]:
+    """Return properties of a systemd unit. Raises HostCommandFailed."""
+    output = run_host_command(["systemctl", "show", f"--property={','.join(names)}", unit])
+    return dict(re.findall(r"(?m)^(\w+)=(.*)$", output))
+
+
+def plan_sandbox_drop_in(places: AgentInstallation, folder: Path) -> Path | None:
+    """Return the drop-in for `allow_writing`; None if the service has no read-only folders, like the packaged unit.
+
+    Raises Conflict if the service could not renew the files, because it does not run as root or can't see the folder.
+    """
+    if not places.has_systemd_service:
+        return None
+    properties = read_unit_properties(AGENT_SERVICE, "User", *_HIDDEN_FOLDERS, *_READ_ONLY_SETTINGS)
+    if properties.get("User", "") not in {"", "root", "0"}:
+        raise Conflict(
+            f"the agent's service runs as {properties['User']}, and could not renew files that root has set up: "
+            f"remove User= from the service, or add the certificate with 'exports' to {places.config} yourself"
+        )
+    for setting, hidden_folders in _HIDDEN_FOLDERS.items():
+        if properties.get(setting) in {"yes", "tmpfs"} and any(map(folder.is_relative_to, hidden_folders)):
+            raise Conflict(f"{setting}= hides {folder} from the agent's service: choose another -folder")
+    is_sandboxed = any(properties.get(name, "") not in {"", "no"} for name in _READ_ONLY_SETTINGS)
+    return places.path / _DROP_IN_FILE if is_sandboxed else None
+
+
+def allow_writing(drop_in: Path, folder: Path) -> None:
+    """Let the agent's service write a folder after its next start. Raises HostCommandFailed and OSError."""
+    text = drop_in.read_text() if drop_in.exists() else "[Service]\n"
+    line = f"ReadWritePaths=-{folder}\n"  # with the dash, the service also starts after the folder was deleted
+    if line not in text:
+        drop_in.parent.mkdir(parents=True, exist_ok=True)
+        write_config_file_atomically(drop_in, f"{text}{line}".encode())
+        drop_in.chmod(0o644)
+    run_host_command(["systemctl", "daemon-reload"])

@@ -113,7 +113,9 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             config = host.folder / "etc/acme-manager/client-config.yml"
             config.write_text(f"{config.read_text().rstrip()}\n    check: {ADDRESS}:1\n")
             other = await issue(site.node, "shop.example.test")
-            done = await host.enter(await admin.line("alice/pebble/shop.example.test"), "-yes")
+            done = await host.enter(
+                await admin.line("alice/pebble/shop.example.test"), "-yes", "-target=web-server", "-web-server=nginx"
+            )
             assert done.returncode == 0, done.stdout
             summary = done.stdout.partition("also reported these problems")[2]
             assert "pebble/www.example.test is not served" in summary, done.stdout

@@ -20,7 +20,7 @@ from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, w
 pytestmark = pytest.mark.starts_first
 
 PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
-NOT_STARTED = ("Apache", "Tomcat and Java keystores")  # the headings of services that this test does not run
+NOT_STARTED = ("Apache",)  # the headings of services that this test does not run
 CONFIG = "".join(
     block.text
     for block in blocks("docs/deployment/deploy-hooks.md")
@@ -28,10 +28,7 @@ CONFIG = "".join(
 )
 FILES = re.findall(r"(?ms)^`(/\S+)`[^\n]*:\n\n```\n(.*?)^```", PAGE)
 
-PROGRAMS = (
-    *("systemd-nspawn", "nginx", "haproxy", "postfix", "dovecot"),
-    *("pg_createcluster", "mariadbd", "redis-server"),
-)
+PROGRAMS = ("systemd-nspawn", "nginx", "haproxy", "pg_createcluster", "mariadbd", "redis-server")
 
 # Where services show a certificate, in the words of `openssl s_client`.
 SERVICE_ENDPOINTS = (
@@ -39,8 +36,6 @@ SERVICE_ENDPOINTS = (
     ("www", "[::1]:443"),
     ("app", "127.0.0.1:8443"),
     ("app", "[::1]:8443"),
-    ("mail", "127.0.0.1:25 -starttls smtp"),
-    ("mail", "127.0.0.1:143 -starttls imap"),
     ("postgres", "127.0.0.1:5432 -starttls postgres"),
     ("mariadb", "127.0.0.1:3306 -starttls mysql"),
     ("redis", "127.0.0.1:6380"),
@@ -57,7 +52,7 @@ OWN = """
 # What made commands work in the unit of earlier releases, which had lists to add to.
 DROP_IN = """[Service]
 CapabilityBoundingSet=CAP_SETGID CAP_SETUID
-ReadWritePaths=/etc/postfix /var/lib/postfix
+ReadWritePaths=/etc/nginx
 RestrictAddressFamilies=AF_NETLINK
 SystemCallFilter=@resources
 """
@@ -72,17 +67,10 @@ for folder in /var/lib/postgresql /var/lib/mysql /var/lib/redis /etc/postgresql;
 done
 pg_createcluster $(ls /usr/lib/postgresql | tail -1) main
 mariadb-install-db --user=mysql --auth-root-authentication-method=socket --skip-test-db
-touch /etc/dovecot/private/dovecot.pem /etc/dovecot/private/dovecot.key  # usually from the package ssl-cert
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
 timeout 60 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
-START = r"""
-case $(dovecot --version) in
-    2.3*) ;;
-    *) sed -i 's/_\(cert\|key\) = </_server_\1_file = /' /etc/dovecot/local.conf ;;
-esac
-systemctl start nginx haproxy postfix dovecot postgresql mariadb redis-server
-"""
+START = "systemctl start nginx haproxy postgresql mariadb redis-server"
 # Wait until a service serves the newly installed certificate, and print its serial number.
 PROBE_SCRIPT = """
 for _ in $(seq 150); do
@@ -148,20 +136,20 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
         machine.run(renew % name)
     served_certificates(machine, before)
 
-    # Dovecot shares Postfix's certificate but is not reloaded: the agent detects this and suggests the command.
-    machine.run("sed -i 's/ && doveadm reload//' /etc/acme-manager/client-config.yml")
-    machine.run(renew % "mail")
-    reports = f"{asking}/certificate/reports?name=mail"
-    wait_for_shell_condition(machine, f"{reports} | grep 'dovecot serves an outdated certificate'")
+    # HAProxy is not reloaded: the agent detects this and suggests the command.
+    machine.run("sed -i 's/systemctl reload haproxy/sleep 0/' /etc/acme-manager/client-config.yml")
+    machine.run(renew % "app")
+    reports = f"{asking}/certificate/reports?name=app"
+    wait_for_shell_condition(machine, f"{reports} | grep 'haproxy serves an outdated certificate'")
     [remedy] = set(re.findall(r"To fix this: ([^\";]+)", machine.run(reports)))
-    assert remedy == "systemctl reload dovecot"
+    assert remedy == "systemctl reload haproxy"
     home = asking.removesuffix("/api/v1") + "/ui/"
-    wait_for_shell_condition(machine, f"{home} | grep 'dovecot serves an outdated certificate'")
+    wait_for_shell_condition(machine, f"{home} | grep 'haproxy serves an outdated certificate'")
     machine.run(remedy)
     wait_for_shell_condition(machine, f"! {reports} | grep 'serves an outdated'")
 
     # It can do that by itself.
     machine.run("sed -i 's/cmd_enabled: true/&\\n  reload: true/' /etc/acme-manager/client-config.yml")
-    machine.run(renew % "mail")
+    machine.run(renew % "app")
     wait_for_shell_condition(machine, "journalctl --unit=acme-manager-client | grep 'service reloaded'")
     wait_for_shell_condition(machine, f"! {reports} | grep 'serves an outdated'")

@@ -13,14 +13,28 @@ from acme_manager.agent.run import AgentRunner
 from acme_manager.common.build import AgentPackageRepository, is_older_version
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.domain.hosts.host_report import AgentHostReport
-from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 
 OFFERED = "1.10.0"
 PACKAGE = f"acme-manager-client_{OFFERED}_amd64.deb"
+AGENT_STUB = r"""
+case $* in
+    -help) echo '  setup  Set up this host' ;;
+    'setup -help') printf '  -target string\n\tWhat will use the certificate: web-server, files.\n' ;;
+    *) echo "$*" ;;
+esac"""
 
 
-async def run_upgrade(folder, installed, *flags, download="cat", installs=True):
+async def create_install_path(api):
+    await api.harness.certificates.request(ALICE, certificate_params())
+    certificate = {"issuer": "test", "domain": "example.com"}
+    response = await api.client.post("/api/v1/enrollments?owner=alice", json=certificate, headers=ADMIN)
+    return f"/install/{(await response.get_json())['enrollment_token']}"
+
+
+async def run_upgrade(folder, installed, *flags, download="cat", installs=True, enrolls=False):
     """Run the server's script on a host whose package manager and curl are stubs. The package contains its version."""
     (folder / "packages").mkdir()
     (folder / "packages" / PACKAGE).write_text(OFFERED)
@@ -31,12 +45,14 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True):
         "dpkg-query": f'[ ! -s {folder}/installed ] || echo "installed $(cat {folder}/installed)"',
         "curl": f'while [ "$1" != -o ]; do shift; done; {download} <{folder}/packages/{PACKAGE} >"$2"',
         "apt-get": f'for file; do :; done; cp "$file" {folder}/installed' if installs else "",
+        "acme-manager-client": AGENT_STUB,
     }
     for name, lines in stubs.items():
         (folder / name).write_text(f"#!/bin/sh\n{lines}\n")
         (folder / name).chmod(0o755)
     async with open_api(replaced={"agent_packages": AgentPackageRepository(str(folder / "packages"))}) as api:
-        script = await (await api.client.get("/install/agent/upgrade")).get_data(as_text=True)
+        path = await create_install_path(api) if enrolls else "/install/agent/upgrade"
+        script = await (await api.client.get(path)).get_data(as_text=True)
     environ = {"PATH": f"{folder}:{os.environ['PATH']}"}
     result = subprocess.run(  # noqa: ASYNC221 nothing else runs
         ["sh", "-s", "--", *flags], input=script, env=environ, capture_output=True, text=True, timeout=60, check=False
@@ -67,6 +83,24 @@ async def test_skipped_upgrade_reports_the_reason(tmp_path, installed, flags, op
 async def test_older_agent_is_upgraded(tmp_path):
     result = await run_upgrade(tmp_path, "1.9.0+12.gabc123")
     assert result == (0, "The agent was upgraded from 1.9.0+12.gabc123 to 1.10.0.", OFFERED)
+
+
+@pytest.mark.parametrize(
+    ("installed", "flags", "exit_code", "version", "message"),
+    [
+        ("1.9.0", ("-target=java",), 0, OFFERED, "-target=java"),
+        ("1.9.0", ("--target", "files"), 0, "1.9.0", "--target files"),
+        ("1.9.0", ("-target=java", "-dry-run"), 0, "1.9.0", "would be upgraded"),
+        (OFFERED, ("-target=jav",), 1, OFFERED, "has no target 'jav'"),
+        ("", ("-target=java",), 1, "", "has no target 'java'"),
+    ],
+)
+async def test_install_command_upgrades_an_agent_without_the_target(
+    tmp_path, installed, flags, exit_code, version, message
+):
+    code, output, new_version = await run_upgrade(tmp_path, installed, *flags, enrolls=True)
+    assert (code, new_version) == (exit_code, version)
+    assert message in output
 
 
 async def test_server_sends_no_upgrade_script_without_tls():

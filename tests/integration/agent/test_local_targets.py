@@ -1,0 +1,182 @@
+"""Runs the install command for each target on the host, configures real services with its output, and renews.
+
+The host is a container with this machine's programs, as in test_services.py. A service with its own mount namespace
+stands for a Docker container; `scripts/release --check compose` uses real containers.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from textwrap import dedent
+
+import attrs
+import pytest
+
+from scripts.packages.system import DebianContainer
+from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
+from tests.support.program import find_program
+
+pytestmark = pytest.mark.starts_first
+
+CERTIFICATE = {"issuer": "dev", "domain": "demo.example.test"}  # the first certificate in development mode
+PASSWORD = "s3cret-for-the-keystore"
+DROP_INS = "/etc/systemd/system/acme-manager-client.service.d"
+PREPARE = f"""
+systemd-run --quiet --property=StandardOutput=file:/srv/server {sys.prefix}/bin/acme-manager-server -dev
+ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
+cp {UNIT} /etc/systemd/system/
+echo '127.0.0.1 localhost' >/etc/hosts
+echo {PASSWORD} >/root/password
+for folder in /usr/bin /usr/local/bin; do
+    rm -f $folder/docker
+    printf '#!/bin/sh\\nexec systemctl "$1" "container-$2"\\n' | install /dev/stdin $folder/docker
+done
+touch /etc/dovecot/private/dovecot.pem /etc/dovecot/private/dovecot.key  # usually from the package ssl-cert
+systemctl daemon-reload
+timeout 120 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
+"""
+JAVA_SERVICE = """
+import com.sun.net.httpserver.*;
+
+class Shop {
+    public static void main(String[] arguments) throws Exception {
+        HttpsServer server = HttpsServer.create(new java.net.InetSocketAddress(8443), 0);
+        server.setHttpsConfigurator(new HttpsConfigurator(javax.net.ssl.SSLContext.getDefault()));
+        server.setExecutor(java.util.concurrent.Executors.newCachedThreadPool());
+        server.start();
+    }
+}
+"""
+TLS_SERVICE = "openssl s_server -www -accept {port} -cert {chain} -cert_chain {chain} -key {key}"
+
+
+class Host:
+    """A host on which the server runs too."""
+
+    def __init__(self, machine: DebianContainer) -> None:
+        self.machine = machine
+        machine.run(PREPARE)
+        self.banner = dict(
+            re.findall(r"(?m)^  (API|API token|Admin API key) {2,}(\S+)", machine.run("cat /srv/server"))
+        )
+
+    def post(self, path: str, header: str, **fields: str) -> str:
+        body = json.dumps({**CERTIFICATE, **fields})
+        return self.machine.run(shlex.join(["curl", "-sSf", "-H", header, "-d", body, self.banner["API"] + path]))
+
+    def install(self, target: str, flags: str, *, exit_code: int) -> str:
+        response = self.post("/enrollments?owner=dev", f"X-API-Key: {self.banner['Admin API key']}", target=target)
+        command = json.loads(response)["install_command"].replace("sudo ", "")
+        output = self.machine.run(f"set +e; {command} -yes {flags}; [ $? = {exit_code} ]")
+        assert PASSWORD not in output
+        return output
+
+    def renew_and_expect_handshakes(self, *endpoints: str) -> None:
+        installed = (
+            "openssl x509 -noout -serial -in /var/lib/acme-manager-client/certificates/dev/demo.example.test.crt"
+        )
+        old_serial = self.machine.run(installed).strip()
+        self.post("/certificate/renew", f"Authorization: Bearer {self.banner['API token']}")
+        wait_for_shell_condition(self.machine, f'[ "$({installed})" != {old_serial} ]')
+        for endpoint in endpoints:
+            served = f"timeout 20 openssl s_client -connect {endpoint} </dev/null | openssl x509 -noout -serial"
+            wait_for_shell_condition(self.machine, f'[ "$({served})" = "$({installed})" ]')
+
+    def append(self, path: str, text: str) -> None:
+        self.machine.run(f"mkdir -p $(dirname {path}); printf '%s\\n' {shlex.quote(text)} >>{path}")
+
+    def add_service(self, name: str, *settings: str) -> None:
+        self.append(f"/etc/systemd/system/{name}.service", "\n".join(["[Service]", *settings]))
+        self.machine.run("systemctl daemon-reload")
+
+
+def read_printed_lines(output: str, caption: str) -> str:
+    match = re.search(rf"{re.escape(caption)}.*:\n((?:    .*\n)+)", output)
+    assert match, output
+    return dedent(match[1])
+
+
+def configure_container(host: Host, output: str) -> None:
+    folder, mount_point, _ = read_printed_lines(output, "Create the container").split()[1].split(":")
+    chain, key = read_printed_lines(output, "Point the program").split()
+    program = TLS_SERVICE.format(port=9443, chain=chain, key=key)
+    script = (
+        f"mount --mkdir --bind -o ro {folder} {mount_point}; mount -t tmpfs tmpfs /var/lib; "
+        f"exec setpriv --reuid=4711 --regid=4711 --clear-groups {program}"
+    )
+    host.add_service("container-app", f"ExecStart=unshare --mount sh -ec '{script}'")
+
+
+def configure_java(host: Host, output: str) -> None:
+    host.append("/opt/Shop.java", JAVA_SERVICE)
+    host.append("/opt/options", read_printed_lines(output, "default keystore").replace("YOUR_PASSWORD", PASSWORD))
+
+
+def configure_mail(host: Host, output: str) -> None:
+    host.append("/etc/postfix/main.cf", read_printed_lines(output, "main.cf"))
+    version = host.machine.run("dovecot --version")[:3]
+    host.append("/etc/dovecot/local.conf", read_printed_lines(output, f"Dovecot {version}"))
+    host.machine.run("systemctl start postfix dovecot")
+
+
+def configure_files(host: Host, output: str) -> None:
+    key, chain = re.findall(r"(?m)^  (/\S+\.pem)$", output)
+    host.add_service("plain", "User=daemon", f"ExecStart={TLS_SERVICE.format(port=7443, chain=chain, key=key)}")
+
+
+@attrs.frozen
+class Case:
+    flags: str
+    configure: Callable[[Host, str], None]
+    endpoints: tuple[str, ...]
+
+
+CASES = {
+    "container": Case("-container=app -owner=4711 -check=localhost:9443", configure_container, ("127.0.0.1:9443",)),
+    "java": Case("-service=shop -keystore-password-file=/root/password", configure_java, ("127.0.0.1:8443",)),
+    "mail": Case("", configure_mail, ("127.0.0.1:25 -starttls smtp", "127.0.0.1:993")),
+    "files": Case(
+        "-folder=/opt/tls -owner=daemon -reload-command='true && systemctl restart plain' -check=localhost:7443",
+        configure_files,
+        ("127.0.0.1:7443",),
+    ),
+}
+
+
+def set_up_unconfigured_service(host: Host, target: str) -> None:
+    case = CASES[target]
+    case.configure(host, host.install(target, case.flags, exit_code=3))
+    assert PASSWORD not in host.machine.run("cat /etc/acme-manager/set-ups/unfinished.json")
+    host.machine.expect("acme-manager-client setup -retry -yes", ": served", "renews automatically")
+
+
+@pytest.mark.parametrize("alone_first", [(), pytest.param(tuple(CASES), marks=pytest.mark.long)])
+def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_first: tuple[str, ...]) -> None:
+    """All targets share one certificate and a sandboxed agent. Each target in `alone_first` also gets a new host."""
+    java = f"{find_program('java')} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC @/opt/options /opt/Shop.java"
+    with booted_machine(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine:
+        host = Host(machine)
+        host.add_service("shop", "User=www-data", "ExecStartPre=test -e /opt/options", f"ExecStart={java}")
+        for target in alone_first:
+            set_up_unconfigured_service(host, target)
+            host.renew_and_expect_handshakes(*CASES[target].endpoints)
+            machine.run("acme-manager-client setup -undo -yes; [ ! -e /etc/acme-manager/token ]")
+            machine.run("rm -r /var/lib/acme-manager-client")
+
+        host.append(f"{DROP_INS}/sandbox.conf", "[Service]\nReadOnlyPaths=/etc/ssl /opt")
+        machine.run("systemctl daemon-reload")
+        if alone_first:  # so that the first target finds an enrolled host too
+            host.install("files", "-folder=/opt/unused", exit_code=0)
+        for target, case in CASES.items():
+            if target in alone_first:
+                assert ": served" in host.install(target, case.flags, exit_code=0)
+            else:
+                set_up_unconfigured_service(host, target)
+        host.renew_and_expect_handshakes(*(endpoint for case in CASES.values() for endpoint in case.endpoints))
+        wait_for_shell_condition(machine, "acme-manager-client status")
+        machine.run(f"acme-manager-client setup -undo -all -yes; [ ! -e {DROP_INS}/exports.conf ]")

@@ -1,0 +1,106 @@
+"""`setup -target` for services on the host: answers, refusals, retry and undo. No server or service takes part."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from acme_manager.agent.cli import setup_host
+from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.targets import local, local_questions
+from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.common.cli import prompts
+from tests.support.tls import authority
+
+Setup = Callable[..., tuple[object, str]]
+
+
+@pytest.fixture(name="setup")
+def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Setup:
+    enrollment = HostEnrollment("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": "www"}, "token")
+    leaf = authority().issue_cert("a.test")
+
+    def install_files(host: HostEnroller, *_: object) -> AgentRunResult:
+        folder = host.places.get_certificate_dir()
+        folder.mkdir(parents=True, exist_ok=True)
+        leaf.private_key_pem.write_to_path(folder / "www.key")
+        leaf.cert_chain_pems[0].write_to_path(folder / "www.crt")
+        return AgentRunResult()
+
+    monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+    monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda *_: enrollment)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", install_files)
+    monkeypatch.setattr(local_questions, "read_unit_properties", lambda *_: {"LoadState": "loaded"})
+    monkeypatch.setattr(local, "verify_served_certificate", AsyncMock(return_value=TlsProbeResult(ok=False)))
+
+    def setup(*flags: str) -> tuple[object, str]:
+        first_flags = (
+            [] if {"-retry", "-undo"} & set(flags) else ["-server=https://acme.test", f"-folder={tmp_path}/tls"]
+        )
+        try:
+            code = setup_host.main([*first_flags, f"-root={tmp_path}", "-yes", *flags])
+        except SystemExit as error:
+            code = error.code
+        return code, "".join(capsys.readouterr())
+
+    return setup
+
+
+@pytest.mark.parametrize(
+    ("target", "flag", "exit_code", "message"),
+    [
+        *(("java", f"-service={name}", 1, "must start with") for name in ("a;b", "$(a)", "--all", "a b", "{folder}")),
+        ("java", "-service=a\nb", 1, "one line"),
+        ("java", "-owner=root", 1, "add -service=VALUE"),
+        ("container", "-engine=sh", 1, "docker or podman"),
+        ("files", "-folder=tls", 1, "absolute path"),
+        ("files", "-folder=/a:b", 1, "absolute path"),
+        ("files", "-owner=no-such-user", 1, "unknown on this host"),
+        ("files", "-owner=4711", 1, "can't enter"),
+        ("files", "-reload-command=no-such-program", 1, "there is no program"),
+        ("files", "-reload-command=./reload", 1, "absolute path"),
+        ("files", "-check=443", 1, "host:port"),
+        ("files", "-container=app", 2, "does not apply to -target=files"),
+        ("files", "-web-server=nginx", 2, "does not apply to -target=files"),
+        ("flies", "-owner=root", 2, "no target 'flies'"),
+        ("files", "-dry-run", 0, "privkey.pem"),
+    ],
+)
+def test_refusal_changes_nothing(setup: Setup, tmp_path: Path, target, flag, exit_code, message) -> None:
+    code, output = setup(f"-target={target}", flag)
+    assert (code, list(tmp_path.iterdir())) == (exit_code, [])
+    assert message in output
+
+
+def test_retry_corrects_an_answer_and_undo_removes_only_the_last_target(setup: Setup, tmp_path: Path) -> None:
+    places = AgentInstallation(tmp_path)
+    assert setup("-target=mail", "-reload-command=false")[0] == 3
+    code, output = setup("-retry", "-reload-command=true")
+    assert (code, "localhost:993: not served" in output) == (3, True), output
+    assert setup("-retry", "-check=none")[0] == 0
+    [export] = places.load_config(pull_only=False).certificates[0].exports
+    assert (export.post_cmd_run, export.check) == ("true", "")
+    config = places.config.read_text()
+    assert setup("-target=mail", f"-folder={tmp_path}/second", "-reload-command=none", "-check=none")[0] == 0
+    assert setup("-undo")[0] == 0
+    assert places.config.read_text() == config
+
+
+def test_password_is_asked_without_echo(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    password = "0123 #'${HOME}"
+    answers = ["not valid", "shop", tmp_path.owner(), "true", "none"]
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: True)
+    monkeypatch.setattr("builtins.input", Mock(side_effect=answers))
+    monkeypatch.setattr(prompts, "getpass", lambda _: password)
+    code, output = setup("-target=java")
+    assert (code, password in output) == (0, False), output
+    [export] = AgentInstallation(tmp_path).load_config(pull_only=False).certificates[0].exports
+    assert export.format_password == password
