@@ -9,6 +9,7 @@ from pathlib import Path
 
 from scripts.packages.lab import ca
 from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_request
+from scripts.packages.lab.container_target import check_container_target
 from scripts.packages.lab.processes import (
     HOST_ADDRESS,
     get_lab_folder,
@@ -134,6 +135,14 @@ def start_cluster() -> None:
     _connect_as_owner().order_certificate(DOMAIN)
 
 
+def deploy_to_containers() -> None:
+    """Install a certificate for a Docker and a Podman container with the install command, and renew it."""
+    client = _connect_as_owner(_NODE_ADDRESSES[0])
+    for engine in ("docker", "podman"):
+        command = client.create_install_command("web", DOMAIN, "container")
+        check_container_target(engine, command, lambda: client.renew_certificate(DOMAIN))
+
+
 def upgrade() -> None:
     """Replace the image of one node after the other, under load."""
     image = _read_image_reference()
@@ -181,6 +190,7 @@ STEPS = {
     "engines": start_engines,
     "single": run_single_node,
     "cluster": start_cluster,
+    "target": deploy_to_containers,
     "upgrade": upgrade,
     "stop": stop_node,
     "restore": restore,

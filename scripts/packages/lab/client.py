@@ -72,6 +72,16 @@ class ApiClient:
         """Change a certificate's labels, which the leader writes to storage without contacting the CA."""
         self._send("PUT", "/certificate", self._token_header, {"issuer": ISSUER, "domain": domain, "labels": labels})
 
+    def renew_certificate(self, domain: str) -> None:
+        """Renew a certificate now."""
+        body = {"issuer": ISSUER, "domain": domain}
+        self._send("POST", "/certificate/renew", self._token_header, body, _ORDER_TIMEOUT_SECONDS)
+
+    def create_install_command(self, owner: str, domain: str, target: str) -> str:
+        """Return a new install command for a target of the catalogue."""
+        body = {"issuer": ISSUER, "domain": domain, "target": target}
+        return self._send("POST", f"/enrollments?owner={owner}", {"X-API-Key": self._api_key}, body)["install_command"]
+
     def rename_certificate(self, certificate_id: str, new_id: str) -> None:
         """Rename a certificate as an administrator."""
         self._send(
