@@ -64,7 +64,7 @@ def main(arguments: list[str]) -> None:
 
 def _capture_manual_pages(browser: Browser, open_cluster, pages: Mapping[str, str], max_height: int) -> None:
     with server_thread(open_cluster) as demo, ExitStack() as stack:
-        steps = {"steps": ["issuer", "dns", "certificate", "host", "notifications"]}
+        steps = {"steps": ["issuer", "dns", "certificate", "host", "notifications", "backup"]}
         httpx.post(f"{demo.value.url}/api/v1/get-started", json=steps, headers=AS_ADMINISTRATOR).raise_for_status()
         admin = Visitors(browser, stack).add(demo.value.url, API_KEY)
         for name, address in pages.items():
