@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 from base64 import b64encode
 from pathlib import Path
@@ -74,11 +75,14 @@ def test_first_certificate_goes_from_empty_form_to_host(
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("#flash")).to_contain_text("has been issued")
     page.get_by_role("link", name="Install", exact=True).click()
-    script_token_form = page.get_by_role("link", name="Create an API token").get_attribute("href") or ""
+    script_steps = page.get_by_role("link", name="Script", exact=True).get_attribute("href") or ""
+    page.get_by_role("link", name="Agent, configured manually").click()
+    expect(page.get_by_role("heading", name="Agent, configured manually")).to_be_in_viewport()
+    assert violations(page) == []
     page.get_by_role("link", name="Create an agent token").click()
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy the token now")).to_be_visible()
-    assert admin.clicks() == 4
+    assert admin.clicks() == 5
     assert violations(page) == []
 
     def lines(guide: str, step: int) -> str:
@@ -86,25 +90,24 @@ def test_first_certificate_goes_from_empty_form_to_host(
         for place, here in (
             ("/etc/acme-manager", str(tmp_path)),
             ("/var/lib/acme-manager-client/", f"{tmp_path}/"),
-            ("systemctl reload nginx", "echo reloaded"),
         ):
             text = text.replace(place, here)
         return text
 
-    subprocess.run(["sh", "-ec", lines("nginx", 1)], cwd=tmp_path, check=True)
-    (tmp_path / "client-config.yml").write_text(lines("nginx", 2))
-    settings = dict(line.split("=", 1) for line in lines("nginx", 3).splitlines())
+    subprocess.run(["sh", "-ec", lines("Configure the agent", 1)], cwd=tmp_path, check=True)
+    (tmp_path / "client-config.yml").write_text(lines("Configure the agent", 2))
+    settings = dict(line.split("=", 1) for line in lines("Configure the agent", 3).splitlines())
     token = (tmp_path / "token").read_text().strip()
     agent = Agent(url=settings["ACME_MANAGER_URL"], token=token, folder=tmp_path)
-    assert behind.call(agent.once, settings["FLAGS"]).exit_code == 0
-    chain, key = (line.split()[1].rstrip(";") for line in lines("nginx", 5).splitlines()[-2:])
+    assert behind.call(agent.once, *shlex.split(settings["FLAGS"].strip("'"))).exit_code == 0
 
-    admin.go(script_token_form)
+    admin.go(script_steps)
+    page.get_by_role("link", name="Create an API token").click()
     page.get_by_role("button", name="Create token").click()
     for step in (1, 2):
-        subprocess.run(["sh", "-ec", lines("With curl, for anything else", step)], cwd=tmp_path, check=True)
-    assert Path(key).read_text().split() == (tmp_path / "host.example.test.key").read_text().split()
-    assert Path(chain).read_text().split() == (tmp_path / "host.example.test.fullchain.pem").read_text().split()
+        subprocess.run(["sh", "-ec", lines("Download with curl", step)], cwd=tmp_path, check=True)
+    for name in ("host.example.test.key", "host.example.test.fullchain.pem"):
+        assert (tmp_path / "certificates/pebble" / name).read_text().split() == (tmp_path / name).read_text().split()
 
 
 def test_csr_is_loaded_from_file_in_any_encoding(alice: BrowserUser) -> None:
