@@ -42,7 +42,9 @@ def show_backups(session: Session) -> None:
 
 
 @group.command("download", examples="acme-manager backup download -o acme-manager.age")
-@click.option("--output", "-o", required=True, metavar="FILE", help="The new file for the backup.")
+@click.option(
+    "--output", "-o", default="acme-manager.age", show_default=True, metavar="FILE", help="The new file for the backup."
+)
 @click.pass_obj
 def download_backup(session: Session, output: str) -> None:
     """Download an encrypted backup. The server needs the setting backup.admin_downloads."""
