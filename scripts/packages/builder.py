@@ -87,7 +87,7 @@ SERVER, AGENT = PROGRAMS = (
         lock="agent.lock",
         unit="acme-manager-client",
         units=("acme-manager-client.service",),
-        shared=("examples/example-client.yml",),
+        shared=("examples/example-client.yml", "locks/destinations.lock"),
         manual=("docs",),
         next="To set up this host: run the install command from the Hosts page, or see `man acme-manager-client`",
     ),

@@ -6,6 +6,7 @@ from __future__ import annotations
 CONFIG_FILES = (
     "agent.lock",
     "build.lock",
+    "destinations.lock",
     "dev-server.lock",
     "embedded.lock",
     "lego.lock",

@@ -284,7 +284,8 @@ class DestinationDeliveryPass:
         try:
             program_state = await program.deliver_certificate({**payload, STATE_FIELD: saved_state})
         except DestinationProgramFailed as error:
-            await self._save_program_state(destination, configured, error.program_state)
+            # A cancellation may discard the error: the state file already has this attempt as failed.
+            await self._save_program_state(destination, configured, error.program_state)  # noqa: ASYNC120
             raise
         await self._record_target(destination, configured, parts)
         await self._save_program_state(destination, configured, program_state)

@@ -26,6 +26,7 @@ REQUIREMENTS_BY_LOCK_FILE = {
     "config/locks/lego.lock": [*SERVER, *EXTRAS["lego"], *EXTRAS["lexicon"]],
     "config/locks/lexicon.lock": [*SERVER, *EXTRAS["lexicon"]],
     "config/locks/agent.lock": [*GROUPS["agent"], *GROUPS["build"]],
+    "config/locks/destinations.lock": GROUPS["destinations"],
     "config/locks/build.lock": PROJECT["build-system"]["requires"],
 }
 
