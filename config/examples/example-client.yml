@@ -82,7 +82,9 @@ certificate:
     # check: 127.0.0.1:443       # verify that this address serves the certificate
     # post_cmd_run: systemctl reload haproxy
     # rollback: false            # true: restore the previous version if post_cmd_run fails
-    # exports: [{folder: /etc/ssl/acme-manager/app, post_cmd_run: systemctl restart app}]
+    # exports:                   # a folder with its own owner and hook for each service
+    #   - folder: /etc/ssl/acme-manager/app
+    #     post_cmd_run: systemctl restart app
     # destinations: [nas]
     # device_key: false          # true: the destination generates the private key itself
 
