@@ -25,6 +25,7 @@ from acme_manager.agent.setup.agent_service import is_agent_service_enabled, sta
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.local import plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
+from acme_manager.agent.setup.targets.remote.plan import plan_destination
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -33,6 +34,7 @@ from acme_manager.domain.targets.model import Target, TargetGroup
 
 _PLANNERS: Mapping[TargetGroup, Callable[[TargetRequest], TargetPlan]] = {
     TargetGroup.LOCAL: plan_local_target,
+    TargetGroup.REMOTE: plan_destination,
 }
 
 

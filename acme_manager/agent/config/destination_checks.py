@@ -26,7 +26,8 @@ def get_certificate_slots(destination: Destination) -> Mapping[str, tuple[str, .
     if target is None:
         return {}
     scope = (target.program, target.acmesh_hook, *(env.get(variable, "") for variable in target.scope_variables))
-    return {name: (env[name], *scope) for name in target.slot_variables if env.get(name)}
+    slots = {name: (env[name], *scope) for name in target.slot_variables if env.get(name)}
+    return {name: slot for name, slot in slots.items() if "{name}" not in env[name]}  # one file for each DNS name
 
 
 def describe_missing_variables(destination: Destination) -> str:

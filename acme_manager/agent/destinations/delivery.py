@@ -104,6 +104,35 @@ class DestinationDeliveryPass:
         )
         return [status for statuses in statuses_per_certificate for status in statuses]
 
+    async def deliver_to_new_destination(
+        self, configured: ConfiguredCertificate, destination: Destination
+    ) -> DestinationStatus:
+        """Deliver to a destination that is not configured yet. Raises DestinationProgramFailed, and then saves nothing.
+
+        The delivery tests the login. So the program runs even if the destination already serves the certificate, and
+        gets no saved state, which may contain an earlier login.
+        """
+        parts = await self._load_certificate_for_delivery(configured)
+        if parts is None:
+            raise DestinationProgramFailed("; ".join(self.errors) or f"{configured.identity} is not installed")
+        program = DestinationProgram(destination, self.runner)
+        self._require_own_target(destination, configured)
+        self._require_device_compatibility(configured, parts, program)
+        self._require_unexpired(parts, None)
+        program_state = await program.deliver_certificate(_build_payload(self.context, destination, configured, parts))
+        await self._record_target(destination, configured, parts)
+        await self._save_program_state(destination, configured, program_state)
+        probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
+        unix_now = self.context.unix_now
+        delivery = DestinationDeliveryState(version=hash_pem_text(parts.certificate)).with_attempt_started(unix_now)
+        responds = probe_result is not None and bool(probe_result.serial)
+        delivery = delivery.delivered(unix_now)
+        delivery = _apply_probe_result(delivery, destination, probe_result, unix_now, serves_other_certificate=responds)
+        await self._save_delivery_state(destination_delivery_key(destination.name, configured.identity), delivery)
+        return DestinationStatus(
+            configured=configured, destination=destination, delivery=delivery, probe_result=probe_result, at=unix_now
+        )
+
     async def preview_all_deliveries(self) -> Sequence[DestinationStatus]:
         """Perform a dry run: probe each destination, test its login, and report what its program would do."""
         await self._assign_targets()  # the state file of a dry run is read-only

@@ -45,6 +45,8 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.common.util.files import describe_error_without_errno, read_single_value_file
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import (
+    compute_public_key_pin,
+    encode_public_key_info,
     encryption_to_key_type,
     find_x509_extension,
     parse_csr,
@@ -56,7 +58,7 @@ _PROTOCOL_VERSION = 1
 MAX_CONCURRENT_PROGRAMS = 4
 STATE_FIELD = "state"  # of a `deploy` request and its response
 # Users install the libraries of these programs for a Python in PATH.
-_PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "azure-key-vault", "google-certificate-manager", "redfish")
+PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "azure-key-vault", "google-certificate-manager", "redfish")
 _KEY_USAGES = ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
 
 
@@ -159,7 +161,7 @@ class DestinationProgram:
     @property
     def _interpreter(self) -> tuple[str, ...]:
         program = self.destination.program
-        return () if "/" in program or program in _PROGRAMS_NEEDING_LIBRARIES else SHIPPED_PLUGIN_INTERPRETER
+        return () if "/" in program or program in PROGRAMS_NEEDING_LIBRARIES else SHIPPED_PLUGIN_INTERPRETER
 
 
 def file_changed_at(path: Path) -> float:
@@ -272,6 +274,7 @@ def build_program_payload(
         "target_domain": target.domain,
         "previous_name": target.identity,
         "previous_names": target.names,
+        "key_pins": [*target.key_pins, compute_public_key_pin(encode_public_key_info(leaf))],
         "other_certificates": [
             entry.identity
             for entry in config.certificates

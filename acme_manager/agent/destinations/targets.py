@@ -13,10 +13,16 @@ import attrs
 
 from acme_manager.agent.config.model import AgentConfig, ConfiguredCertificate, Destination, get_certificate_names
 from acme_manager.agent.state.model import AgentState, DeliveryTarget
-from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.certificates.keys import (
+    compute_public_key_pin,
+    extract_leaf_public_key,
+    hash_pem_text,
+    parse_leaf_certificate,
+)
 
 _PROGRAMS_WITH_TARGET_BY_IDENTITY = ("aws-acm",)
 _PROGRAMS_WITH_TARGET_BY_DOMAIN = ("acmesh", "ansible")
+_MAX_KEY_PINS = 8
 
 
 def assign_targets(state: AgentState, config: AgentConfig) -> AgentState:
@@ -67,7 +73,11 @@ def record_delivery(
 ) -> AgentState:
     """Return the state in which an entry's target holds this PEM certificate."""
     names = tuple(sorted(name.value for name in parse_leaf_certificate(certificate).names))
-    target = attrs.evolve(get_target(state, destination, configured), identity=configured.identity, names=names)
+    target = get_target(state, destination, configured)
+    delivery = state.get_destination_delivery(destination.name, configured.identity).of(hash_pem_text(certificate))
+    earlier_pins = () if delivery.verified else target.key_pins
+    pins = tuple(dict.fromkeys((*earlier_pins, compute_public_key_pin(extract_leaf_public_key(certificate)))))
+    target = attrs.evolve(target, identity=configured.identity, names=names, key_pins=pins[-_MAX_KEY_PINS:])
     targets = {**state.targets.get(destination.name, {}), configured.identity: target}
     return attrs.evolve(state, targets={**state.targets, destination.name: targets})
 

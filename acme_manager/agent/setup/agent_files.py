@@ -67,6 +67,7 @@ class AgentInstallation:
     config = ChildPathDescriptor("etc/acme-manager/client-config.yml")
     token = ChildPathDescriptor("etc/acme-manager/token")
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
+    destination_logins = ChildPathDescriptor("etc/acme-manager/destinations")  # passwords and host keys; root only
     undo_records = ChildPathDescriptor("etc/acme-manager/set-ups")  # for `-undo`; root only, as they contain tokens
     unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `-retry`
 
@@ -410,8 +411,9 @@ def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Pa
     Returns None if later changes to the files prevent the undo.
     """
     contents = dict[Path, str | None]()
-    for path in filter(Path.exists, map(Path, setups[0].metadata.own)):
-        copies = [setup.read_saved_copies(path) for setup in setups]
+    own_files = dict.fromkeys(file for setup in setups for file in setup.metadata.own)
+    for path in filter(Path.exists, map(Path, own_files)):
+        copies = [setup.read_saved_copies(path) for setup in setups if str(path) in setup.metadata.own]
         text = read_text_losslessly(path)
         if _differs_only_by_setup_lines(text, copies):
             contents[path] = copies[-1][0]

@@ -97,10 +97,14 @@ class HostEnroller:
 
     def run_agent_once(self, unconfigured_identity: str = "") -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying `unconfigured_identity`."""
+        runner = self.create_agent_runner()
+        return trio.run(attrs.evolve(runner, unconfigured_identity=unconfigured_identity).plan_and_apply)
+
+    def create_agent_runner(self) -> AgentRunner:
+        """Return a runner with the flags and variables of the agent's service."""
         environ = dict(os.environ)
         flags = self._read_agent_flags(environ)
-        runner = AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
-        return trio.run(attrs.evolve(runner, unconfigured_identity=unconfigured_identity).plan_and_apply)
+        return AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
 
     def _read_agent_flags(self, environ: dict[str, str]) -> AgentFlags:
         """Return the flags of the agent's service, and add the service's variables to `environ`."""

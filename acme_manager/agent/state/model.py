@@ -94,6 +94,7 @@ class DeliveryTarget:
     program_state: Any = attrs.field(
         default=None, repr=False
     )  # the JSON value that the program saved; may contain secrets
+    key_pins: tuple[str, ...] = ()  # of the delivered versions that the destination may still serve, oldest first
 
 
 @attrs.frozen(kw_only=True)

@@ -11,6 +11,7 @@ import msgspec
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.suggestions import suggest_name
+from acme_manager.domain.targets.destination_questions import add_destination_questions
 from acme_manager.domain.targets.model import Target, TargetGroup
 
 DEFAULT_TARGET_ID = "web-server"
@@ -22,7 +23,8 @@ _MAX_ID_CHARACTERS = 64
 def parse_targets(content: str, group: TargetGroup) -> Sequence[Target]:
     """Return the targets in a group's file, which has one table for each ID."""
     tables = tomllib.loads(content)
-    return [msgspec.convert({**table, "id": target_id, "group": group}, Target) for target_id, table in tables.items()]
+    targets = [msgspec.convert({**table, "id": name, "group": group}, Target) for name, table in tables.items()]
+    return list(map(add_destination_questions, targets)) if group is TargetGroup.REMOTE else targets
 
 
 @cache

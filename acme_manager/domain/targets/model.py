@@ -36,6 +36,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     example: str = ""
     optional: bool = False  # the answer may be empty
     secret: bool = False
+    asked: bool = True  # False: only the flag changes the default
+    local_file: bool = False  # the answer is the path of a file that the agent keeps reading
 
     @property
     def flag(self) -> str:
@@ -75,6 +77,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     program: str = ""
     acmesh_hook: str = ""
     env: Mapping[str, str] = {}
+    login_url: str = ""  # a template for the ssh:// or https:// server whose key the user confirms
+    apply_within: str = ""  # how long `check` may show the previous certificate after a delivery
     required_variables: tuple[str, ...] = ()  # also in a destination that was written manually
     # Each value of a slot variable identifies a place that holds one certificate. Two slots with the same value are
     # distinct only if the scope variables differ.
@@ -95,6 +99,12 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def search_text(self) -> str:
         """The text in which a search looks for its words."""
         return " ".join((self.id, self.name, self.summary, *self.search_terms)).casefold()
+
+    @property
+    def secret_variables(self) -> set[str]:
+        """The variables in `env` that contain the answer to a secret question."""
+        secrets = {question.name for question in self.questions if question.secret}
+        return {name for name, template in self.env.items() if secrets.intersection(list_placeholders(template))}
 
     def accepts_key_type(self, key_type: str) -> bool:
         """Return True if the target can use a key of a type such as `ec256`."""

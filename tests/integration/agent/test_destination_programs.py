@@ -97,6 +97,10 @@ async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path:
             tmp_path, "ssh", "preview", payload, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"}
         )
         assert (answer["cause"], "not in known_hosts: as the" in answer["error"]) == ("credentials", True)
+        # A passphrase stands for a password, which would need a system account. ssh asks for both in the same way.
+        await trio.run_process(["ssh-keygen", "-q", "-p", "-a", "1", "-N", "it's $ecret", "-f", way["SSH_IDENTITY"]])
+        env["SSH_PASSWORD"] = "it's $ecret"
+        assert "would" in await run_destination_program(tmp_path, "ssh", "preview", payload, **env)
         allowed = tmp_path / (way["SSH_IDENTITY"] + ".pub")
         allowed.write_text(f'command="internal-sftp" {allowed.read_text()}')  # as storage boxes do
         assert (
@@ -117,6 +121,9 @@ async def test_bmc_that_delays_and_restarts_is_deployed_to_or_gives_the_reason(t
             "a different certificate"
             in (await run_destination_program(tmp_path, "redfish", "verify", first, **env))["error"]
         )
+        other_pin = {**env, "REDFISH_CA_FILE": "", "TLS_PINNED_KEY": "sha256//other"}
+        answer = await run_destination_program(tmp_path, "redfish", "deploy", first, **other_pin)
+        assert ("the login was not sent" in answer["error"], board.replaced) == (True, 0)
         assert await run_destination_program(tmp_path, "redfish", "deploy", first, **env) == {}
         assert (await run_destination_program(tmp_path, "redfish", "verify", first, **env), board.replaced) == ({}, 1)
         answer = await run_destination_program(tmp_path, "redfish", "deploy", {**second, "key": first["key"]}, **env)

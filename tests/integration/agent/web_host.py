@@ -150,9 +150,9 @@ class Administrator:
         answer = await self.client.post(f"/ui/{page}", data={"form_token": token[1], **fields})
         return answer.text
 
-    async def line(self, certificate: str) -> str:
+    async def line(self, certificate: str, **fields: str) -> str:
         """Return the install command for a host."""
-        page = await self.send("host-add", certificate=certificate)
+        page = await self.send("host-add", certificate=certificate, **fields)
         match = re.search(r"<pre[^>]*>(curl .*)</pre>", page)
         assert match, page
         return unescape(match[1])

@@ -67,7 +67,7 @@ class TargetDialogue:
         if given:
             text = parse_flag_value(flag, _read_secret_file, given) if question.secret else given
             answer = parse_flag_value(flag, validate, text)
-        elif self.prompter.is_interactive and not was_answered:
+        elif self.prompter.is_interactive and question.asked and not was_answered:
             prompt = _format_prompt(question, default)
             answer = prompt_until_valid(
                 flag, prompt, validate, default if has_default else None, hidden=question.secret

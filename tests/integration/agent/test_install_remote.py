@@ -1,0 +1,199 @@
+"""The install command from the web UI connects targets on other systems, which then get each renewal."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+import attrs
+import httpx
+import trio
+import yaml
+from cryptography import x509
+
+from tests.integration.agent import remote_targets
+from tests.integration.agent.remote_targets import PASSWORD, WRONG_PASSWORD, RemoteTarget, write_file
+from tests.integration.agent.web_host import CLIENT, IMPORTS, TLS, Administrator, WebHost
+from tests.integration.site import Site, case, leaf, open_site
+from tests.support.node import API_KEY, AS_ADMINISTRATOR
+from tests.support.preloaded_script import preloaded
+from tests.support.program import new_folder
+from tests.support.servers.sshd import sshd
+
+CERTIFICATE = {"issuer": "pebble", "domain": "www.example.test"}
+KEY = "alice/pebble/www.example.test"
+
+
+@attrs.frozen
+class Network:
+    """A server with one certificate, its administrator, and the agent's program for new hosts."""
+
+    folder: Path
+    site: Site
+    api: httpx.AsyncClient
+    admin: Administrator
+    program: Path
+
+    def create_host(self) -> WebHost:
+        folder = new_folder(self.folder, "host")
+        (folder / "bin").mkdir()
+        (folder / "bin/acme-manager-client").symlink_to(self.program)
+        return WebHost(folder=folder, site=None, nginx=None)
+
+    async def print_command(self, target: RemoteTarget, certificate: str = KEY) -> str:
+        return await self.admin.line(certificate, target=target.flags["target"])
+
+    async def renew_with_new_key(self) -> None:
+        previous = await self.read_certificate()
+        (await self.api.post("/api/v1/certificate/renew", json=CERTIFICATE)).raise_for_status()
+        assert (await self.read_certificate()).public_key() != previous.public_key()
+
+    async def read_certificate(self) -> x509.Certificate:
+        return leaf((await self.api.get("/api/v1/certificate/pebble/www.example.test")).json())
+
+    async def is_current(self, target: RemoteTarget) -> bool:
+        return x509.load_pem_x509_certificate(target.read_certificate().encode()) == await self.read_certificate()
+
+
+@asynccontextmanager
+async def open_network(folder: Path) -> AsyncIterator[Network]:
+    with preloaded(folder, CLIENT, IMPORTS) as program:
+        async with open_site(folder, sections=TLS) as site, site.node.anonymous() as browser, site.node.client() as api:
+            admin = Administrator(browser)
+            await admin.send("login", secret=API_KEY)
+            (await api.post("/api/v1/certificate", json={**CERTIFICATE, "key_type": "ec256"})).raise_for_status()
+            yield Network(folder, site, api, admin, program)
+
+
+async def install(host: WebHost, line: str, flags: Mapping[str, str], exit_code: int = 0) -> str:
+    answers = [f"-{name}={value}" for name, value in flags.items() if value and name != "target"]
+    result = await host.enter(line, "-yes", *answers)
+    assert result.returncode == exit_code, result.stdout
+    assert not any(text in result.stdout for text in (PASSWORD, WRONG_PASSWORD, "Traceback")), result.stdout
+    return result.stdout
+
+
+async def run_setup(host: WebHost, flags: str, exit_code: int = 0) -> None:
+    await install(host, f"acme-manager-client setup -root={host.folder} -yes {flags}", {}, exit_code)
+
+
+def read_files(host: WebHost, pattern: str = "*") -> Mapping[Path, bytes]:
+    return {path: path.read_bytes() for path in host.folder.rglob(pattern) if path.is_file()}
+
+
+def list_destinations(host: WebHost) -> list[str]:
+    config = yaml.safe_load((host.folder / "etc/acme-manager/client-config.yml").read_text())
+    names = [destination["name"] for destination in config.get("destinations", ())]
+    assert sorted(names) == sorted(config["certificate"][0].get("destinations", ()))
+    return names
+
+
+async def test_targets_are_set_up_renewed_and_undone(tmp_path: Path) -> None:
+    async with open_network(tmp_path) as network, sshd(tmp_path) as login:
+        systems = {
+            "ssh": remote_targets.open_ssh_host(tmp_path, login),
+            "windows": remote_targets.open_windows_host(tmp_path, login),
+            "redfish": remote_targets.open_bmc(tmp_path),
+            "kubernetes": remote_targets.open_kubernetes(tmp_path),
+            "aws-acm": remote_targets.open_aws(tmp_path),
+            "azure-key-vault": remote_targets.open_azure(tmp_path),
+            "google-certificate-manager": remote_targets.open_google(tmp_path),
+        }
+        with ExitStack() as stack:
+            targets = {name: stack.enter_context(system) for name, system in systems.items()}
+            hosts = {name: network.create_host() for name in targets}
+            for name, target in targets.items():
+                with case(f"{name}: setup"):
+                    await check_new_and_enrolled_host(network, hosts[name], target)
+            await network.renew_with_new_key()
+            for name, target in targets.items():
+                with case(f"{name}: renewal and undo"):
+                    assert await hosts[name].run_agent() == 0
+                    assert await network.is_current(target)
+                    await run_setup(hosts[name], "-undo -all")
+                    assert not read_files(hosts[name], "etc/**/*")
+
+
+async def check_new_and_enrolled_host(network: Network, host: WebHost, target: RemoteTarget) -> None:
+    line = await network.print_command(target)
+    if target.wrong_login:
+        before = read_files(host)
+        assert "the test of" in await install(host, line, {**target.flags, **target.wrong_login}, 1)
+        assert read_files(host) == before
+    await install(host, line, target.flags)
+    assert await network.is_current(target)
+    await install(host, await network.print_command(target), {**target.flags, **target.get_repeat_flags()})
+    assert len(list_destinations(host)) == 1
+    for path, content in read_files(host).items():
+        if PASSWORD.encode() in content:
+            assert (path.parent.name, path.stat().st_mode & 0o777) == ("destinations", 0o600)
+
+
+async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> None:
+    async with open_network(tmp_path) as network, sshd(tmp_path) as login:
+        with (
+            remote_targets.open_acmesh_device(tmp_path) as nas,
+            remote_targets.open_ssh_host(tmp_path, login) as first,
+            remote_targets.open_ssh_host(tmp_path, login) as second,
+        ):
+            host = network.create_host()
+            await check_refusals(network, host, nas, first)
+            await check_login_without_preview(network, host, nas)
+
+            with case("a confirmed host key is known, and other paths are another destination"):
+                await install(host, await network.print_command(first), first.flags)
+                await install(host, await network.print_command(second), {**second.flags, "fingerprint": ""})
+                assert list_destinations(host) == ["synology-127.0.0.1", "ssh-127.0.0.1", "ssh-127.0.0.1-2"]
+
+            with case("another certificate can't overwrite the first"):
+                await network.api.post("/api/v1/certificate", json={**CERTIFICATE, "domain": "b.example.test"})
+                line = await network.print_command(first, "alice/pebble/b.example.test")
+                assert "overwrite each other" in await install(host, line, first.flags, 1)
+
+            with case("the device is recognized by the delivered key, which no trusted CA vouches for"):
+                await run_setup(host, "-undo")
+                await network.renew_with_new_key()
+                assert await host.run_agent() == 0
+                assert [await network.is_current(target) for target in (nas, first, second)] == [True, True, False]
+
+            await run_setup(host, "-undo -all")
+            assert not read_files(host, "etc/**/*")
+
+
+async def check_refusals(network: Network, host: WebHost, nas: RemoteTarget, ssh: RemoteTarget) -> None:
+    before = read_files(host)
+    for target in (nas, ssh):
+        line = await network.print_command(target)
+        assert "again with -fingerprint=" in await install(host, line, {**target.flags, "fingerprint": ""}, 1)
+        assert "login was not sent" in await install(host, line, {**target.flags, "fingerprint": "AB:CD"}, 1)
+    assert "must be a host name" in await install(host, line, {**ssh.flags, "address": "https://nas"}, 1)
+    without_acmesh = {"variables": write_file(network.folder, f"ACMESH_HOME={network.folder}/missing")}
+    assert "git clone" in await install(host, await network.print_command(nas), without_acmesh, 1)
+    assert "rsa2048" in await install(host, line.replace("-target=ssh", "-target=zyxel-gs1900"), {}, 1)
+    assert read_files(host) == before
+
+
+async def check_login_without_preview(network: Network, host: WebHost, nas: RemoteTarget) -> None:
+    async def is_on_server() -> bool:
+        async with network.site.node.anonymous(**AS_ADMINISTRATOR) as api:
+            return "synology-127.0.0.1" in (await api.get("/api/v1/hosts")).text
+
+    wrong_flags = {**nas.flags, **nas.wrong_login}
+    variables = await trio.Path(nas.flags["variables"]).read_text()
+    other_pin = {"fingerprint": "", "variables": write_file(network.folder, f"{variables}TLS_PINNED_KEY=sha256//x")}
+    assert "key has changed" in await install(host, await network.print_command(nas), {**nas.flags, **other_pin}, 1)
+    assert "were not saved" in await install(host, await network.print_command(nas), wrong_flags, 1)
+    assert (list_destinations(host), await is_on_server()) == ([], False)
+    retry = f"-retry -password-file={nas.flags['password-file']}"
+    await run_setup(host, f"{retry} -check=none", exit_code=3)
+    fingerprint = nas.get_repeat_flags()["fingerprint"]
+    await run_setup(
+        host, f"{retry} -check=127.0.0.1:{nas.flags['port']} -fingerprint={fingerprint} -certificate-name=a"
+    )
+    assert (await network.is_current(nas), await is_on_server()) == (True, True)
+
+    with case("the login is also tested if the device already serves the certificate"):
+        wrong_flags |= nas.get_repeat_flags()
+        assert "were not saved" in await install(host, await network.print_command(nas), wrong_flags, 1)
+    assert not any(WRONG_PASSWORD.encode() in content for content in read_files(host).values())

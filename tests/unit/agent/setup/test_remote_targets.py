@@ -1,0 +1,70 @@
+"""Every remote entry of the catalogue yields a valid destination, and no unconfirmed system gets a login."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from acme_manager.agent.config.destination_checks import describe_missing_variables
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.model import Destination
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.remote import authentication
+from acme_manager.agent.setup.targets.remote.answers import ask_for_variables
+from acme_manager.agent.setup.targets.remote.draft import DestinationDraft
+from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.targets.catalogue import load_targets, require_target
+from acme_manager.domain.targets.model import Target, TargetGroup, fill_template
+
+SECRET = "top-Secret-1"
+ANSWERS = {"address": "2001:db8::1", "url": "https://nas.example.test", "command": "echo 'a: #b' \"$HOME\""}
+
+
+@pytest.mark.parametrize("target", load_targets(TargetGroup.REMOTE), ids=lambda target: target.id)
+def test_answers_become_a_valid_destination_without_secrets(target: Target, tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    file.write_text(SECRET)
+    flags = {
+        question.flag: str(file) if question.secret or question.local_file else ANSWERS.get(question.name, "a.test")
+        for question in target.questions
+        if question.asked and not question.default and question.name != "check"
+    }
+    dialogue = TargetDialogue(target=target, prompter=SettingPrompter(is_interactive=False), flag_values=flags)
+    env = {**ask_for_variables(dialogue), "ACMESH_HOOK": target.acmesh_hook}
+    destination = Destination(name="nas", program=target.program, env=env, check=dialogue.answers["check"])
+    apply_within = target.apply_within if destination.check else ""
+    draft = DestinationDraft(
+        destination=destination, secret_variables=target.secret_variables, apply_within=apply_within
+    )
+    draft.write_files(tmp_path)
+    text = draft.add_to_config("common: {certificate_dir: /certs}\ncertificate:\n  - install: www\n", "www", tmp_path)
+    config_file = tmp_path / "config.yml"
+    config_file.write_text(text)
+
+    loaded = load_agent_config(config_file, {})
+    assert loaded.strict_warnings == loaded.unknown_keys == ()
+    assert describe_missing_variables(loaded.config.destinations["nas"]) == ""
+    assert SECRET not in f"{text} {dialogue.retry_values}"
+    assert draft.add_to_config(text, "www", tmp_path) == text
+    if "address" in dialogue.answers:
+        assert urlsplit(fill_template(target.login_url, dialogue.answers)).hostname == ANSWERS["address"]
+
+
+def test_only_the_confirmed_host_key_is_stored(tmp_path, monkeypatch, capsys) -> None:
+    outputs = {"ssh-keyscan": "nas ssh-rsa AAAA\nnas ssh-ed25519 BBBB\n", "ssh-keygen": "nas ssh-ed25519 CCCC\n"}
+    monkeypatch.setattr(authentication, "run_host_command", lambda command: outputs[command[0]])
+    typed = iter(["", "yes"])
+    monkeypatch.setattr("builtins.input", lambda _prompt: next(typed))
+    known_hosts = tmp_path / "known_hosts"
+    known_hosts.touch()
+    prompter = SettingPrompter(is_interactive=True)
+    dialogue = TargetDialogue(target=require_target("ssh"), prompter=prompter, flag_values={})
+    dialogue.answers["fingerprint"] = ""
+
+    with pytest.raises(Conflict, match="not confirmed"):
+        authentication.confirm_host_key(dialogue, "nas", 22, [known_hosts])
+    assert "differs from the key in known_hosts" in capsys.readouterr().out
+    assert authentication.confirm_host_key(dialogue, "nas", 22, []) == "nas ssh-ed25519 BBBB"
