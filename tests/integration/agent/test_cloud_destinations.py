@@ -56,7 +56,6 @@ async def test_wrong_settings_are_explained(tmp_path: Path, name: str, variable:
         await expect_failure(program, build_program_input("www.example.test"), message, "credentials")
 
 
-@pytest.mark.long
 async def test_vault_keeps_tags_and_gets_no_duplicate_versions(tmp_path: Path) -> None:
     payload = build_program_input("www.example.test")
     with azure_key_vault(tmp_path) as cloud:
@@ -76,7 +75,6 @@ async def test_vault_keeps_tags_and_gets_no_duplicate_versions(tmp_path: Path) -
         assert cloud.resources["www"]["tags"] == {"team": "shop"}
 
 
-@pytest.mark.long
 async def test_google_failures_are_explained(tmp_path: Path) -> None:
     payload = build_program_input("www.example.test")
     with google_certificate_manager(tmp_path) as cloud:
