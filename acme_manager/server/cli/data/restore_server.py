@@ -8,10 +8,11 @@ from contextlib import chdir
 from pathlib import Path
 
 import attrs
+import trio
 
 from acme_manager.common.build import locate_manual_page
 from acme_manager.common.cli.prompts import SettingPrompter
-from acme_manager.common.cli.server_user import switch_to_server_user, use_invoker_privileges
+from acme_manager.common.cli.server_user import STANDARD_STREAM, switch_to_server_user, use_invoker_privileges
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import format_key_path
 from acme_manager.common.config.load import load_config
@@ -26,6 +27,7 @@ from acme_manager.server.cli.data.restore import restore_data
 from acme_manager.server.cli.data.storage_flags import RestoreFlags
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write
 from acme_manager.server.cli.installation.init import offer_to_start_service
+from acme_manager.server.setup.backup_folders import DROP_IN_FILE
 from acme_manager.server.setup.restored_config import ConfigRestorer, RestorePlan
 
 _RECOVERY_PAGE = "operations/disaster-recovery.md"
@@ -39,6 +41,8 @@ async def restore_server(flags: RestoreFlags, file: Path) -> None:
     places = flags.installation_paths
     flags.reject_conflicts(file)
     places.require_writable()
+    if file != STANDARD_STREAM and not await trio.Path(file).exists():  # before the prompt for the secret
+        raise BackupInvalid(f"{file} does not exist: specify the backup's file")
     flags = attrs.evolve(flags, config_path=str(places.config), env_config_path=str(places.env))
     async with open_verified_backup(file, load_backup_keys(flags, None), is_dry_run=flags.dry_run) as backup:
         restorer = _authenticate_configuration(backup, flags)
@@ -88,10 +92,12 @@ def _print_what_is_missing(restorer: ConfigRestorer, plan: RestorePlan) -> None:
         defaults_file = restorer.places.defaults_file
         location = f"FLAGS in {defaults_file}" if restorer.places.has_systemd_service else "the server's command line"
         print(f"The original server had these flags. Add them to {location}: {shlex.join(missing_flags)}")
-    if restorer.saved.service_files:
+    # The drop-in for backup folders has its own advice in `_print_next_steps`.
+    service_files = [path for path in restorer.saved.service_files if Path(path) != DROP_IN_FILE]
+    if service_files:
         print(
             "These files customized the original service, and are not in the backup. Repeat the settings that still "
-            f"apply: {', '.join(restorer.saved.service_files)}"
+            f"apply: {', '.join(service_files)}"
         )
 
 

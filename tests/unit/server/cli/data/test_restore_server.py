@@ -163,6 +163,11 @@ async def test_wrong_or_missing_secret_changes_nothing(recovery):
     assert SECRET_TEXT not in str(rejection.value)
 
 
+async def test_missing_backup_is_reported_before_the_secret_is_needed(recovery):
+    recovery.file.unlink()
+    await recovery.assert_rejected("does not exist", backup_secret_file="")
+
+
 async def test_damaged_file_changes_nothing(recovery):
     content = recovery.file.read_bytes()
     generator = random.Random(1)
