@@ -142,8 +142,8 @@ def _enroll_web_host(server: Host, web: Host) -> None:
     (web.system.root / "etc/nginx/conf.d/www.conf").write_text(_WEB_SITE)
     web.system.run("systemctl start nginx")
     server.system.run("acme-manager certificate request www.example.com --issuer test")
-    install_command = _find(r"^(curl .*)$", server.system.run("acme-manager host add www.example.com --unattended"))
-    web.system.run(install_command.replace("sudo ", ""))
+    install_command = server.system.run("acme-manager host add www.example.com --unattended 2>/dev/null")
+    web.system.run(install_command)
 
 
 def _set_up_mutual_tls(server: Host, service: Host, pin: str) -> None:
@@ -193,7 +193,7 @@ def _fetch_backup_from_mounted_folder(server: Host) -> bytes:
 
 def _check_rejected_restores(host: Host, backup: bytes, kept: KeptValues) -> None:
     """Raise Failed unless a damaged file and a wrong secret change nothing, and say so."""
-    list_files = "find /etc/acme-manager /var/lib/acme-manager -ls"
+    list_files = "find /etc /var/lib -path '*/acme-manager*' -ls"
     files = host.system.run(list_files)
     for content, secret in ((backup[:-1], kept.storage_secret), (backup, "$(openssl rand -base64 32)")):
         (host.system.root / "root/rejected.age").write_bytes(content)
