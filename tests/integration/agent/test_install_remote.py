@@ -141,6 +141,10 @@ async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> 
             await check_refusals(network, host, nas, first)
             await check_login_without_preview(network, host, nas)
 
+            with case("a renewal replaces the key that the user has confirmed"):
+                await network.renew_with_new_key()
+                assert await host.run_agent() == 0
+
             with case("a confirmed host key is known, and other paths are another destination"):
                 await install(host, await network.print_command(first), first.flags)
                 await install(host, await network.print_command(second), {**second.flags, "fingerprint": ""})
