@@ -21,7 +21,7 @@ def _define_storage_command(name: str, summary: str, details: str, argument: str
         examples=(example,),
         flags_class=_DRY_RUN_FLAGS_CLASS,
         shown_flags=(*_NODE_FLAGS, "dry-run"),
-        manual_page="certificates/private-ca.md" if name.startswith("ca-") else "installation/embedded-storage.md",
+        manual_page="certificates/offline-root.md" if name.startswith("ca-") else "installation/embedded-storage.md",
     )
 
 

@@ -56,7 +56,7 @@ from tests.unit.server.services.harness import MovableClock, open_harness
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = list(blocks("docs/certificates/private-ca.md"))
 [COMMAND] = (block.text.split() for block in PAGE if "init" in block.text)
-[ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
+[ROOT] = (block.text for block in blocks("docs/certificates/offline-root.md") if "openssl req" in block.text)
 [FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")
 [TRUST] = (block.text for block in PAGE if "update-ca" in block.text)
 [CALLER] = (yaml.safe_load(block.text) for block in PAGE if "\ncertificate:" in block.text)

@@ -35,7 +35,7 @@ path "pki/sign/*" { capabilities = ["update"] }
 path "pki/revoke" { capabilities = ["update"] }
 """
 ROTATE = 'path "pki/crl/rotate" { capabilities = ["read"] }\n'
-[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/revocation.md") if block.language == "hcl")
+[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/vault-pki.md") if block.language == "hcl")
 SIGN_CRL, MERGE_CRLS = ADD_TO_CRL.strip().splitlines()
 TOO_LARGE = "1 error occurred:\n\t* error storing CRL: put failed due to value being too large; got 1072840 bytes\n\n"
 UNKNOWN_SERIAL = 0x0FA0_0003

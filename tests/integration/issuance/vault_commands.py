@@ -13,7 +13,7 @@ from scripts.support.markdown_pages import blocks
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao, product
 
-PAGE = list(blocks("docs/certificates/private-ca.md"))
+PAGE = list(blocks("docs/certificates/vault-pki.md"))
 SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
 
 

@@ -525,7 +525,7 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
         raise make_flag_error(
             "-house-ca" if flags.house_ca else "-private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
-            f"instead: see {locate_manual_page('certificates/private-ca.md')}",
+            f"instead: see {locate_manual_page('certificates/vault-pki.md')}",
         )
     role_names = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}

@@ -468,7 +468,7 @@ class InitQuestionnaire:
                 raise make_flag_error(
                     "-storage",
                     f"must be {EMBEDDED} for a server with only a private CA. To use a PKI engine in Vault instead, "
-                    f"see {locate_manual_page('certificates/private-ca.md')}",
+                    f"see {locate_manual_page('certificates/vault-pki.md')}",
                 )
             return {}
         if is_required:

@@ -176,7 +176,7 @@ async def test_limits_are_documented_in_openapi_and_manual() -> None:
     assert token["domains"]["maxItems"] == MAX_LIST_ELEMENTS
     assert f"{MAX_LIST_BYTES} bytes" in token["domains"]["description"]
     assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == MAX_SELECTED_SERIALS
-    manual = (Path(__file__).parents[4] / "docs" / "overview" / "limitations.md").read_text()
+    manual = (Path(__file__).parents[4] / "docs" / "reference" / "size-limits.md").read_text()
     rows = dict(
         re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Size limits")[2].partition("\n## ")[0], re.MULTILINE)
     )
