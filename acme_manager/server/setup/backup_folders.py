@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import pwd
 import re
+import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+import attrs
 import trio
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.util.files import describe_error_without_errno
+from acme_manager.common.installation.host_commands import find_executable, run_host_command
+from acme_manager.common.util.files import describe_error_without_errno, get_user_name
 from acme_manager.server.services.backup.folders import require_mounted
 from acme_manager.server.services.backup.mounts import MountAccess
 
@@ -26,6 +30,28 @@ _MOUNT_TIMEOUT_SECONDS = 30.0
 _HIDDEN_FOLDERS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108 by the unit's sandbox
 _MOUNT_DIRECTORIES = ("/mnt", "/media")
 _UNIT_SYNTAX = re.compile(r'[\x00-\x1f"\\%]')
+
+
+@attrs.frozen
+class ServerUser:
+    """The user and primary group with which the server runs."""
+
+    uid: int
+    gid: int
+
+
+def find_server_user(state_folder: Path, *, has_service: bool) -> ServerUser:
+    """Return the user of the systemd service, or else the owner of the server's data.
+
+    Until the service's first start, as after `join` or `restore`, the data is missing or belongs to root.
+    """
+    if has_service:
+        name = run_host_command(["systemctl", "show", "--property=User", "--value", "acme-manager"]).strip()
+        with suppress(KeyError):  # the unit names no user, or a numeric ID
+            account = pwd.getpwnam(name)
+            return ServerUser(account.pw_uid, account.pw_gid)
+    owner = next(path for path in (state_folder, *state_folder.parents) if path.exists()).stat()
+    return ServerUser(owner.st_uid, owner.st_gid)
 
 
 def is_backup_timer_enabled() -> bool:
@@ -44,9 +70,9 @@ def check_folder(folder: Path, state_folder: Path, *, is_sandboxed: bool) -> Pat
     return _access_folder(folder, partial(_find_writable_path, folder, state_folder, is_sandboxed=is_sandboxed))
 
 
-def create_folder(folder: Path, state_folder: Path) -> bool:
-    """Create a folder for the server's user, and return whether that user is the owner. Raises InvalidRequest."""
-    return _access_folder(folder, partial(_create_for_server, folder, state_folder))
+def create_folder(folder: Path, user: ServerUser) -> None:
+    """Create a folder for the server's user. Raises InvalidRequest unless that user can write to the folder."""
+    _access_folder(folder, partial(_create_for_server, folder, user))
 
 
 def format_drop_in(writable_paths: Sequence[Path]) -> str:
@@ -78,10 +104,33 @@ def _find_writable_path(folder: Path, state_folder: Path, *, is_sandboxed: bool)
     return mount_point.parent if any(map(mount_point.parent.is_relative_to, _MOUNT_DIRECTORIES)) else mount_point
 
 
-def _create_for_server(folder: Path, state_folder: Path) -> bool:
+def _create_for_server(folder: Path, user: ServerUser) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
-    server = next(path for path in (state_folder, *state_folder.parents) if path.exists()).stat()
-    if os.geteuid() == 0 and folder.name == _SUBFOLDER_NAME:
+    if _can_write(folder, user):  # keep the owner, which may be another node's user
+        return
+    if folder.name == _SUBFOLDER_NAME:
         with suppress(PermissionError):  # a file server may map or fix the owner
-            os.chown(folder, server.st_uid, server.st_gid, follow_symlinks=False)
-    return folder.stat().st_uid == server.st_uid
+            os.chown(folder, user.uid, user.gid, follow_symlinks=False)
+    if not _can_write(folder, user):
+        raise OSError(
+            f"the server's user {get_user_name(user.uid)} has no access. Let that user write to the folder and enter "
+            f"its parent folders, if necessary on the file server or with the mount option uid={user.uid}"
+        )
+
+
+def _can_write(folder: Path, user: ServerUser) -> bool:
+    """Check the access as the user, because ownership says nothing about parent folders, ACLs and file servers."""
+    if os.geteuid() != 0 or user.uid == 0:
+        return os.access(folder, os.W_OK)
+    try:
+        result = subprocess.run(
+            [find_executable("test") or "test", "-w", folder],
+            user=user.uid,
+            group=user.gid,
+            extra_groups=os.getgrouplist(get_user_name(user.uid), user.gid),
+            timeout=_MOUNT_TIMEOUT_SECONDS,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise OSError("the file system does not respond") from None
+    return result.returncode == 0

@@ -73,9 +73,9 @@ def _change_schedule(flags: BackupScheduleFlags) -> int:
             print(f"Would update {backup_folders.DROP_IN_FILE}, and restart the server")
         print(DRY_RUN_SUMMARY)
         return 0
+    server_user = backup_folders.find_server_user(state_folder, has_service=has_service)
     for folder in settings.folders:
-        if not backup_folders.create_folder(folder, state_folder):
-            print(f"Warning: the server's user does not own {folder}. Check that this user can write there.")
+        backup_folders.create_folder(folder, server_user)
     if new_text != old_text:
         write_config_file_atomically(places.config, new_text.encode())
     if needs_restart:

@@ -25,6 +25,7 @@ from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY
 from acme_manager.server.cli.installation.init import offer_to_start_service
 from acme_manager.server.embedded_storage.folder import StorageFolder, is_storage_folder_locked
 from acme_manager.server.ring.settings import list_local_member_addresses
+from acme_manager.server.setup.backup_folders import DROP_IN_FILE
 from acme_manager.server.setup.installed_config import load_installed_config
 from acme_manager.server.setup.other_node import NodeConfigBundle, UnauthenticatedNodeClient
 
@@ -125,7 +126,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
         print(
             f"{places.defaults_file} was not changed. Add these flags to FLAGS in that file: {shlex.join(flags_to_add)}"
         )
-    missing_files = [path for path in bundle.elsewhere if not Path(path).exists()]
+    missing_files = [path for path in bundle.elsewhere if Path(path) != DROP_IN_FILE and not Path(path).exists()]
     if missing_files:
         print(f"Copy these files from another node to the same paths on this host: {', '.join(missing_files)}")
     config = _load_received_config(places, flags_to_add)
@@ -135,6 +136,11 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
             "the old data is moved to the directory shown below. Nothing is deleted."
         )
         storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
+    if config.backup.folders:
+        print(
+            f"To copy this node's backups to {', '.join(map(str, config.backup.folders))}, mount the folders, and "
+            f"run: acme-manager-server backup-schedule{places.path_flags_suffix}"
+        )
     location_hint = f" in FLAGS of {places.defaults_file}" if places.has_systemd_service else ""
     if cluster_node.url.startswith("https:") and not (
         config.tls.is_enabled or any(_TLS_FLAG_PREFIX in word for word in (*current_flags, *flags_to_add))

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import pwd
+import tempfile
+from pathlib import Path
+
 import pyrage
 import pytest
 
@@ -24,10 +29,23 @@ def systemctl_calls(tmp_path, monkeypatch):
     calls = []
     monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
     monkeypatch.setattr(backup_schedule, "run_host_command", lambda command: calls.append(command[1]))
+    monkeypatch.setattr(backup_folders, "run_host_command", lambda _command: "\n")
     monkeypatch.setattr(backup_folders, "DROP_IN_FILE", tmp_path / "unit.d/folders.conf")
     monkeypatch.setattr(backup_folders, "_TIMER_LINK", tmp_path / "timer")
     monkeypatch.setattr(backup_folders, "_HIDDEN_FOLDERS", ())
     return calls
+
+
+@pytest.fixture
+def share(systemctl_calls, monkeypatch):
+    """A mounted folder, on a node whose service runs as `nobody` and has never started."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    monkeypatch.setattr(backup_folders, "run_host_command", lambda _command: "nobody\n")
+    monkeypatch.setattr(backup_folders, "require_mounted", lambda *_folders: None)
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # other users can't enter tmp_path
+        Path(directory).chmod(0o755)
+        yield Path(directory)
 
 
 def run(config, *flags):
@@ -63,6 +81,27 @@ def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
     assert config.read_text() == text
     assert list(tmp_path.iterdir()) == [config]
     assert "SECRET-KEY" not in capsys.readouterr().err
+
+
+def test_folder_belongs_to_the_service_user_before_the_first_start(config, share):
+    assert run(config, f"-folder={share}") == 0
+    assert (share / "acme-manager-backups").owner() == "nobody"
+
+
+def test_writable_folder_of_another_node_keeps_its_owner(config, share):
+    folder = share / "acme-manager-backups"
+    folder.mkdir()
+    folder.chmod(0o770)
+    os.chown(folder, 4711, pwd.getpwnam("nobody").pw_gid)
+    assert run(config, f"-folder={share}") == 0
+    assert folder.stat().st_uid == 4711
+
+
+def test_folder_that_the_service_user_cannot_reach_is_refused(config, share, capsys):
+    share.chmod(0o700)
+    assert run(config, f"-folder={share}") == 1
+    assert "nobody has no access" in capsys.readouterr().err
+    assert load_config(config, {}).backup == BackupConfig()
 
 
 def test_enabled_timer_gets_no_second_schedule(config, systemctl_calls, tmp_path):

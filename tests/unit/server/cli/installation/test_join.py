@@ -12,6 +12,7 @@ from acme_manager.common.config import dotenv
 from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.server.cli.installation import join
+from acme_manager.server.setup.backup_folders import DROP_IN_FILE
 from acme_manager.server.setup.other_node import NodeConfigBundle
 
 CONFIG = b"""
@@ -28,7 +29,10 @@ def test_a_service_starts_with_the_name_that_its_node_was_given(
     code, defaults, started = InvitationCode.generate(), tmp_path / "defaults", list[ServerInstallationPaths]()
     defaults.write_text(f"FLAGS='{before}'\n")
     places = ServerInstallationPaths(tmp_path / "config.yml", tmp_path / ".env", tmp_path / "state", defaults)
-    bundle = NodeConfigBundle(folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["-cleanup"])
+    generated_files = [str(DROP_IN_FILE)]  # need no copy, so they must not prevent the start
+    bundle = NodeConfigBundle(
+        folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["-cleanup"], elsewhere=generated_files
+    )
     monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
     monkeypatch.setattr(join.JoinFlags, "installation_paths", places)
     monkeypatch.setattr(join, "run_host_command", lambda _: "0")
