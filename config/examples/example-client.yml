@@ -105,6 +105,7 @@ certificate:
 #       COMMAND: nginx -s reload
 #     check: nas.example.com:443
 #     timeout: 300
+#     # apply_within: 5h               # how long the device may take to serve a delivered certificate
 #     # checksum: "…"                  # SHA-256 of the file, if `program` is the path of your own program
 #     # user: nobody
 

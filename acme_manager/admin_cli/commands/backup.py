@@ -49,7 +49,7 @@ def show_backups(session: Session) -> None:
 def download_backup(session: Session, output: str) -> None:
     """Download an encrypted backup. The server needs the setting backup.admin_downloads."""
     if output == STANDARD_STREAM or Path(output).exists():
-        raise InvalidInput(f"'{output}' is not a new file", "Set --output to a file that does not exist yet.")
+        raise InvalidInput(f"{output} is not a new file", "Set --output to a file that does not exist yet.")
     with prepare_file(Path(output), private=True) as save:
         response = session.admin_client.request("POST", "/backups/download", timeout_seconds=_DOWNLOAD_TIMEOUT_SECONDS)
         save(response.content)

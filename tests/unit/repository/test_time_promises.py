@@ -120,9 +120,12 @@ def test_own_certificate_outlasts_the_server_outage_at_any_time_of_the_year() ->
         ("| Intermediate | 3 years |", builtin._INTERMEDIATE_LIFETIME, 3 * 365, 3 * 366),
         ("About a year before expiry", builtin._INTERMEDIATE_ROTATION_MARGIN, 365, 380),
         ("starts to sign seven days later", builtin.INTERMEDIATE_ACTIVATION_DELAY, 7, 7),
-        ("expires within 180 days", signing_ca._CA_EXPIRY_NOTICE, 180, 180),
     ],
 )
 def test_private_ca_keeps_its_schedule(promise: str, default: timedelta, min_days: int, max_days: int) -> None:
     assert_manual_says("certificates/private-ca.md", promise)
     assert min_days * DAY <= default <= max_days * DAY
+
+
+def test_expiring_ca_is_announced_as_early_as_the_manual_says() -> None:
+    assert_manual_says("reference/issuer-rules.md", f"expires within {signing_ca._CA_EXPIRY_NOTICE.days} days")

@@ -24,7 +24,7 @@ PRIVATE_NAMES_BY_LIBRARY = {
     "hypercorn": {"_complete", "hypercorn.protocol", "hypercorn.trio.tcp_server"},
     "quart": {"response.buffer_size"},
     "quart-trio": {"_create_request_from_scope"},
-    "requests": {"requests.Session.get_redirect_target"},
+    "requests": {"requests.Session.get_redirect_target", "requests.Session.send"},
     "trio": {"_ssl_object"},
     "urllib3": {"urllib3.connection"},
     "werkzeug": {"_compile_builder", "_get_current_object"},

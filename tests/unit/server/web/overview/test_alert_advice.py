@@ -20,7 +20,7 @@ from acme_manager.common import errors
 from acme_manager.common.errors import AcmeProblemDocument
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope, format_token_expiry
-from acme_manager.domain.alerts.runbook import build_runbook_link, get_runbook_entry
+from acme_manager.domain.alerts.runbook import DefiningFiles, build_runbook_link, get_runbook_entry
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.server.issuance.responses import CaDirectoryForbidden, CaInternalError, NonAcmeResponse
@@ -40,6 +40,7 @@ from tests.unit.server.services.limits.nodes import pause_new_orders
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 ACME = "urn:ietf:params:acme:error:"
+FILES = DefiningFiles(issuer="config.yml")  # where the issuers of the harness are defined
 CAUSES = {
     "ca_unavailable": errors.IssuerUnavailable("it does not answer"),
     "timeout": errors.IssuanceTimedOut("it took longer than 2 s"),
@@ -88,7 +89,7 @@ async def test_every_request_failure_shows_remedy_until_request_succeeds() -> No
                 explained = await api.client.get((await response.get_json())["type"])
                 (alerts,) = (await admin.json()).json["wrong"]
                 assert alerts["condition"]["cause"] == cause
-                assert alerts["condition"]["advice"].startswith(runbook_entry.advice)
+                assert alerts["condition"]["advice"].startswith(runbook_entry.with_files(FILES).advice)
                 if cause in {"hook", "response", "storage", "ca_unavailable", "private_ca"}:
                     assert runbook_entry.combined_advice in await explained.get_data(as_text=True)
                 broken.clear()  # the user has applied the remedy
@@ -139,7 +140,7 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
                 )
                 (group,) = (await admin.json()).json["wrong"]
                 assert group["condition"]["cause"] == cause
-                assert get_runbook_entry(key).advice in group["condition"]["advice"]
+                assert get_runbook_entry(key).with_files(FILES).advice in group["condition"]["advice"]
                 assert (await admin.get()).root.one("a", href=build_runbook_link(key)).text == "Troubleshooting"
 
 
@@ -232,7 +233,7 @@ class AdminView:
         runbook_entry = get_runbook_entry(runbook_key)
         (home,) = (await self.admin.json()).json["troubles"]
         assert home["title"] == runbook_entry.format_title(*names)
-        assert home["detail"].endswith(runbook_entry.alert_advice)
+        assert home["detail"].endswith(runbook_entry.with_files(FILES).alert_advice)
         assert (await self.admin.get()).root.all("a", href=build_runbook_link(runbook_key))
         yield
         assert (await self.admin.json()).json["troubles"] == []
