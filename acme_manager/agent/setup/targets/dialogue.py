@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
 import attrs
 
@@ -42,7 +43,8 @@ class TargetDialogue:
     """Asks one target's questions, and collects the `answers` by question name.
 
     `flag_values` and `earlier_values` are keyed by flag. `retry_values` becomes the `earlier_values` of a retry, and
-    has no secrets. A retry derives defaults again, because they can depend on a corrected answer.
+    has the path of a secret's file, never the secret. A retry derives defaults again, because they can depend on a
+    corrected answer.
     """
 
     target: Target
@@ -62,8 +64,8 @@ class TargetDialogue:
         flag = f"-{question.flag}"
         validate = partial(_validate_answer, question, parse)
         has_default = bool(default) or question.optional
-        given = self.flag_values.get(question.flag) or self.earlier_values.get(question.flag)
-        was_answered = has_default and question.flag in self.earlier_values
+        given = self.flag_values.get(question.flag) or self._find_earlier_value(question, default)
+        was_answered = has_default and self.earlier_values.get(question.flag) == ""
         if given:
             text = parse_flag_value(flag, _read_secret_file, given) if question.secret else given
             answer = parse_flag_value(flag, validate, text)
@@ -82,7 +84,17 @@ class TargetDialogue:
             self.retry_values[question.flag] = ""
         elif not question.secret:
             self.retry_values[question.flag] = answer or NO_ANSWER
+        elif given:
+            self.retry_values[question.flag] = str(Path(given).resolve())
         return answer
+
+    def _find_earlier_value(self, question: Question, default: str) -> str:
+        """Return the earlier attempt's value. A prompt or a default replaces a secret's file that no longer exists."""
+        value = self.earlier_values.get(question.flag, "")
+        has_replacement = self.prompter.is_interactive or bool(default)
+        if question.secret and has_replacement and not Path(value).is_file():
+            return ""
+        return value
 
 
 def _format_prompt(question: Question, default: str = "") -> str:

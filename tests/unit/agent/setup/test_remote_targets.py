@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import attrs
 import pytest
 
 from acme_manager.agent.config.destination_checks import describe_missing_variables
@@ -15,7 +16,7 @@ from acme_manager.agent.setup.targets.remote import authentication
 from acme_manager.agent.setup.targets.remote.answers import ask_for_variables
 from acme_manager.agent.setup.targets.remote.draft import DestinationDraft
 from acme_manager.common.cli.prompts import SettingPrompter
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import ConfigInvalid, Conflict
 from acme_manager.domain.targets.catalogue import load_targets, require_target
 from acme_manager.domain.targets.model import Target, TargetGroup, fill_template
 
@@ -68,3 +69,24 @@ def test_only_the_confirmed_host_key_is_stored(tmp_path, monkeypatch, capsys) ->
         authentication.confirm_host_key(dialogue, "nas", 22, [known_hosts])
     assert "differs from the key in known_hosts" in capsys.readouterr().out
     assert authentication.confirm_host_key(dialogue, "nas", 22, []) == "nas ssh-ed25519 BBBB"
+
+
+def test_retry_never_drops_an_optional_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    target = require_target("ssh")
+    [question] = [question for question in target.questions if question.secret]
+    file = tmp_path / "secret"
+    file.write_text(SECRET)
+    prompter = SettingPrompter(is_interactive=False)
+    first = TargetDialogue(target=target, prompter=prompter, flag_values={question.flag: file.name})
+    monkeypatch.chdir(tmp_path)
+    first.ask(question)
+    monkeypatch.chdir("/")
+    retry = attrs.evolve(first, flag_values={}, earlier_values=first.retry_values)
+    assert retry.ask(question) == SECRET
+
+    file.unlink()
+    with pytest.raises(ConfigInvalid, match="readable file"):
+        retry.ask(question)
+    assert retry.ask(question, default="configured") == "configured"
+    monkeypatch.setattr("acme_manager.common.cli.prompts.getpass", lambda _prompt: "typed")
+    assert attrs.evolve(retry, prompter=SettingPrompter(is_interactive=True)).ask(question) == "typed"
