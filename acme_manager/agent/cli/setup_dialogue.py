@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
+from acme_manager.common.errors import make_flag_error
 
 
 def print_edit_diffs(edits: Sequence[ConfigFileEdit]) -> None:
@@ -25,5 +26,8 @@ def print_comparison(result: ComparisonResult) -> None:
 
 def confirm(dialogue: SettingPrompter, question: str, *, assume_yes: bool) -> bool:
     """Return True if the user agrees. Without a terminal, only `-yes` agrees."""
-    default = "yes" if dialogue.is_interactive else None
-    return dialogue.ask_setting("-yes", question, parse_yes_or_no, answer="yes" if assume_yes else "", default=default)
+    if assume_yes:
+        return True
+    if not dialogue.is_interactive:
+        raise make_flag_error("-yes", f"is missing: add -yes to confirm without a terminal: {question}")
+    return dialogue.ask_setting("-yes", question, parse_yes_or_no, default="yes")

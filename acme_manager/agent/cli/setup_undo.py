@@ -11,6 +11,7 @@ from pathlib import Path
 
 from acme_manager.agent.cli.setup_dialogue import confirm, print_comparison, print_edit_diffs
 from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import (
     AGENT_SERVICE,
     AgentInstallation,
@@ -78,6 +79,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     if not _confirm_undo(dialogue, flags, has_rejections=bool(rejections)):
         print("Nothing was changed.")
         return 1
+    previous_config = _load_valid_config(places)
     with defer_interruption() as interruption:
         comparisons = []
         for name, change in changes.items():
@@ -98,6 +100,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
             setup.delete_undo_record()
     for comparison in comparisons:
         print_comparison(comparison)
+    _print_removed_targets(previous_config, _load_valid_config(places))
     _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
     if uninstalls:
         _uninstall_agent_package(places)
@@ -219,6 +222,29 @@ def _print_undo_plan(
             print(f"{'Delete' if text is None else 'Restore'} {path}")
     if uninstalls:
         print(f"Uninstall the package {AGENT_SERVICE}")
+
+
+def _load_valid_config(places: AgentInstallation) -> AgentConfig | None:
+    """Return the agent's configuration; None if it is invalid, which must not prevent an undo."""
+    with suppress(AcmeManagerError):
+        return places.load_config(pull_only=True)
+    return None
+
+
+def _list_export_folders(config: AgentConfig) -> set[Path]:
+    return {export.folder for entry in config.certificates for export in entry.exports}
+
+
+def _print_removed_targets(before: AgentConfig | None, after: AgentConfig | None) -> None:
+    if before is None or after is None:
+        return
+    for folder in sorted(_list_export_folders(before) - _list_export_folders(after)):
+        print(f"\nThe files in {folder} remain, but are no longer renewed. Make sure that no service uses them.")
+    for name in sorted(before.destinations.keys() - after.destinations.keys()):
+        print(
+            f"\nThe destination {name} keeps its certificate, but gets no renewals. The server lists the destination "
+            "until you click 'Remove from list' on the Hosts page."
+        )
 
 
 def _print_undo_summary(

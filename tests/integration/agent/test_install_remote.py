@@ -74,8 +74,8 @@ async def install(host: WebHost, line: str, flags: Mapping[str, str], exit_code:
     return result.stdout
 
 
-async def run_setup(host: WebHost, flags: str, exit_code: int = 0) -> None:
-    await install(host, f"acme-manager-client setup -root={host.folder} -yes {flags}", {}, exit_code)
+async def run_setup(host: WebHost, flags: str, exit_code: int = 0) -> str:
+    return await install(host, f"acme-manager-client setup -root={host.folder} -yes {flags}", {}, exit_code)
 
 
 def read_files(host: WebHost, pattern: str = "*") -> Mapping[Path, bytes]:
@@ -156,7 +156,7 @@ async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> 
                 assert "overwrite each other" in await install(host, line, first.flags, 1)
 
             with case("the device is recognized by the delivered key, which no trusted CA vouches for"):
-                await run_setup(host, "-undo")
+                assert "ssh-127.0.0.1-2 keeps its certificate" in await run_setup(host, "-undo")
                 await network.renew_with_new_key()
                 assert await host.run_agent() == 0
                 assert [await network.is_current(target) for target in (nas, first, second)] == [True, True, False]

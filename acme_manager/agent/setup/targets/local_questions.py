@@ -59,11 +59,13 @@ def _find_default(question: Question, request: TargetRequest, existing: Mapping[
 
 
 def _find_service_user(service: str) -> str | None:
-    """Return the user of a systemd service; None if systemd does not know the service."""
+    """Return the user of a systemd service; None, with a printed notice, if systemd does not know the service."""
     with suppress(HostCommandFailed):
         properties = read_unit_properties(service, "LoadState", "User")
         if properties.get("LoadState") == "loaded":
             return properties.get("User") or "root"
+        notice = f"systemd can't load the service '{service}'. Check the name, or give an owner and a reload command."
+        print(notice, flush=True)  # noqa: T201 part of the dialogue
     return None
 
 

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from acme_manager.agent.cli import setup_host
+from acme_manager.agent.cli.setup_dialogue import confirm
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.agent_files import AgentInstallation
@@ -16,6 +17,7 @@ from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets import local, local_questions
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.cli import prompts
+from acme_manager.common.errors import ConfigInvalid
 from tests.support.tls import authority
 
 Setup = Callable[..., tuple[object, str]]
@@ -104,3 +106,33 @@ def test_password_is_asked_without_echo(setup: Setup, tmp_path: Path, monkeypatc
     assert (code, password in output) == (0, False), output
     [export] = AgentInstallation(tmp_path).load_config(pull_only=False).certificates[0].exports
     assert export.format_password == password
+
+
+@pytest.mark.parametrize("failing", ["postfix", "doveadm", ""])
+def test_mail_hook_reloads_both_services_and_reports_each_failure(setup: Setup, tmp_path, monkeypatch, failing) -> None:
+    for name in ("postfix", "doveadm"):
+        program = tmp_path / name
+        program.write_text(f'#!/bin/sh\ntouch "$0.reloaded"\nexit {int(name == failing)}\n')
+        program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    code, output = setup("-target=mail", "-check=none")
+    assert code == (3 if failing else 0), output
+    assert {path.stem for path in tmp_path.glob("*.reloaded")} == {"postfix", "doveadm"}
+
+
+def test_mistyped_service_is_named(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_questions, "read_unit_properties", lambda *_: {"LoadState": "not-found"})
+    assert "systemd can't load the service 'shoop'" in setup("-target=java", "-service=shoop")[1]
+
+
+def test_undo_names_the_folder_that_loses_its_renewals(setup: Setup, tmp_path: Path) -> None:
+    for folder in ("first", "second"):
+        setup("-target=mail", f"-folder={tmp_path / folder}", "-reload-command=none", "-check=none")
+    _, output = setup("-undo")
+    assert f"{tmp_path}/second remain, but are no longer renewed" in output
+    assert f"{tmp_path}/first" not in output
+
+
+def test_confirmation_without_a_terminal_asks_for_the_plain_flag() -> None:
+    with pytest.raises(ConfigInvalid, match="add -yes to confirm"):
+        confirm(prompts.SettingPrompter(is_interactive=False), "Undo the setup?", assume_yes=False)
