@@ -17,7 +17,8 @@ from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 _SERVER_PATTERN = r"(?P<host>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\])(?P<port>:[0-9]{1,5})?"
 _SMTP_SERVER = re.compile(_SERVER_PATTERN)
 _SMTP_URL = re.compile(rf"(?P<scheme>mailtos?)://(?:(?P<user>[^:/]+):(?P<password>[^@/]+)@)?{_SERVER_PATTERN}/?")
-_EMAIL_ADDRESS = re.compile(r"[^@\s]+@[^@\s]+")
+# Apprise skips a recipient with stray punctuation, and still reports a successful delivery.
+_EMAIL_ADDRESS = re.compile(r"[\w.!#$%&'*+/=?^`{|}~-]+@[\w-]+(?:\.[\w-]+)*", re.ASCII)
 _SMTP_SCHEMES = {"starttls": "mailtos", "ssl": "mailtos", "insecure": "mailto"}  # by Apprise's option `mode`
 
 
@@ -127,7 +128,7 @@ def _build_options(changes: Mapping[str, str]) -> dict[str, str]:
 
 
 def _split_recipients(text: str) -> list[str]:
-    return text.replace(",", " ").split()
+    return re.findall(r"[^,;\s]+", text)
 
 
 def _split_url(url: str) -> tuple[str, dict[str, str]]:

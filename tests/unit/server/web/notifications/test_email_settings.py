@@ -41,6 +41,15 @@ async def test_recipients_are_changed_without_retyping_or_showing_the_password()
         assert PASSWORD in get_url(api)
 
 
+async def test_no_recipient_is_saved_in_a_form_that_gets_no_mail():
+    async with open_api() as api:
+        await save(api, type="email", url=URL)
+        for address in ("ben@example.com.", "ben@example..com", "ben@example.com)", "jörg@example.com"):
+            assert await save(api, recipients=f"{address}, ann@example.com") == 400
+        assert await save(api, recipients="o'neil+acme@example.com; root@localhost;") == 200
+        assert get_url(api).endswith("&to=o%27neil%2Bacme%40example.com%2Croot%40localhost")
+
+
 async def test_stored_password_is_never_sent_to_a_changed_server(tmp_path):
     async with open_api() as api, serving(api.app) as server:
         await save(api, type="email", url=URL)
