@@ -52,7 +52,9 @@ class LocalBackups:
         if newest is None or self._deps.clock.now() - newest.made >= BACKUP_INTERVAL:
             return None
         stored_digest = await self._digest_file.read_bytes() if await self._digest_file.exists() else b""
-        return newest if stored_digest == self._compute_setup_digest() else None
+        # A backup with more certificates stays current. Otherwise, a mistaken deletion would replace that backup.
+        counts = range(self._count_setup_certificates(), _MAX_CERTIFICATES_DURING_SETUP + 1)
+        return newest if stored_digest in map(self._compute_setup_digest, counts) else None
 
     async def back_up_if_due(self) -> BackupFile:
         """Return the current backup, or else make a new backup."""
@@ -61,7 +63,7 @@ class LocalBackups:
     async def back_up(self) -> BackupFile:
         """Make a backup, which replaces an earlier backup of the same day."""
         async with self._lock:
-            digest = self._compute_setup_digest()
+            digest = self._compute_setup_digest(self._count_setup_certificates())
             backup = await self._write_backup(self.folder, folders.KEPT_DAYS)
             await self._digest_file.write_bytes(digest)
         return backup
@@ -71,12 +73,14 @@ class LocalBackups:
         async with self._lock:
             return await self._write_backup(self.upgrade_folder, _KEPT_UPGRADE_DAYS)
 
-    def _compute_setup_digest(self) -> bytes:
+    def _count_setup_certificates(self) -> int:
+        return min(len(self._deps.state.certificates), _MAX_CERTIFICATES_DURING_SETUP)
+
+    def _compute_setup_digest(self, certificate_count: int) -> bytes:
         """Return a value that changes with `config.yml`, the storage secret, and each of the first certificates.
 
         Without the certificates, a new installation would have only an empty backup during its first day.
         """
-        certificate_count = min(len(self._deps.state.certificates), _MAX_CERTIFICATES_DURING_SETUP)
         setup = f"{self._deps.settings.config.digest} {certificate_count}"
         return hmac.digest(self._digest_key, setup.encode(), "sha256")
 

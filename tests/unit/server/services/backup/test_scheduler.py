@@ -115,6 +115,18 @@ async def test_restarts_neither_repeat_nor_skip_a_backup(open_node):
         assert [location["folder"] for location in status["backups"]["locations"]] == [str(node.local.folder)]
 
 
+async def test_deleting_a_certificate_does_not_replace_the_backup_that_has_it(open_node):
+    async with open_node() as node:
+        await node.issue()
+        [backup] = await node.run_after()
+        [certificate] = node.deps.state.certificates.records()
+        await node.api.harness.removal.delete(certificate.id, revoke=False)
+        assert len(node.deps.state.certificates) == 0
+        assert await node.run_after() == [backup]
+        node.configure(admin_downloads=True)
+        assert await node.run_after() != [backup]
+
+
 async def test_backup_from_the_future_does_not_suspend_backups(open_node):
     async with open_node() as node:
         await node.run_after(400 * DAY)
