@@ -21,7 +21,7 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.domain.alerts.runbook import RunbookEntry, get_runbook_entry
+from acme_manager.domain.alerts.runbook import DefiningFiles, RunbookEntry, get_runbook_entry
 from scripts.support import website
 from tests.integration.site import Site, case, eventually, open_site
 from tests.support.agent import agent_of
@@ -48,7 +48,7 @@ class Operator:
 
         The caller has caused the fault, so a periodic check of the node may already have raised the alert.
         """
-        runbook = get_runbook_entry(alert_key)
+        runbook = get_runbook_entry(alert_key).with_files(DefiningFiles(issuer="config.yml"))
 
         async def alert_by_interface() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()

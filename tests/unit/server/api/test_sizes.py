@@ -178,7 +178,7 @@ async def test_limits_are_documented_in_openapi_and_manual() -> None:
     assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == MAX_SELECTED_SERIALS
     manual = (Path(__file__).parents[4] / "docs" / "reference" / "size-limits.md").read_text()
     rows = dict(
-        re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Size limits")[2].partition("\n## ")[0], re.MULTILINE)
+        re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("# Size limits")[2].partition("\n## ")[0], re.MULTILINE)
     )
     assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE:,} names, {MAX_NAMES_BYTES // KIB} KiB"
     assert rows["`csr`"] == f"{MAX_CSR_BYTES // KIB} KiB"

@@ -318,8 +318,8 @@ async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dic
     await latest.refresh_from_storage()
     await storage.put(keys.LAST_BACKUP.build_path("certificates"), record, expected=1)
     await latest.refresh_from_storage()
-    assert latest.record is not None
-    assert (latest.record.at, latest.record.interval) == (AT, 60)
+    assert latest.timer_record is not None
+    assert (latest.timer_record.at, latest.timer_record.interval) == (AT, 60)
     assert registry.get_sample_value("acme_manager_backup_last_success_timestamp_seconds") == AT.timestamp()
     assert registry.get_sample_value("acme_manager_backup_interval_seconds") == 60
 
@@ -333,7 +333,10 @@ async def test_failed_backup_is_recorded_and_preserves_the_last_success() -> Non
             async with track_backup_outcome(storage, "certificates", AT, interval):
                 raise OSError("the disk is full")
         await latest.refresh_from_storage()
-        return latest.record and (latest.record.last, latest.record.is_overdue(AT + timedelta(hours=1)))
+        return latest.timer_record and (
+            latest.timer_record.last,
+            latest.timer_record.is_overdue(AT + timedelta(hours=1)),
+        )
 
     assert await fail(interval=0) is None
     assert await fail(interval=86400) == (None, True)
