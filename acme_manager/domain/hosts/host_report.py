@@ -14,6 +14,7 @@ from cattrs.gen import make_dict_unstructure_fn
 
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
@@ -139,6 +140,17 @@ class InstalledCertificate:
     keep_key: bool = False
     extra_names: str = ""
     pending_until: str = ""
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint that `served` describes. `check` names only the first endpoint, but another one may fail."""
+        if not self.check or self.served is None or self.served.ok:
+            return self.check
+        failing = [(fault.service, port) for fault in self.served.faults or () for port in fault.ports]
+        if not failing or parse_check_ports(self.check).intersection(port for _, port in failing):
+            return self.check
+        service, port = failing[0]
+        return f"{service}:{port}"
 
     @property
     def pending_deadline(self) -> datetime | None:

@@ -172,7 +172,7 @@ def build_deployment_response(host: str, deployment: HostDeployment) -> Deployme
         severity=SEVERITY_LEVELS[deployment.severity],
         installed_serial=installed.serial,
         installed_at=format_optional_time(installed.installed_at),
-        endpoint=installed.check,
+        endpoint=installed.endpoint,
         served_serial=served.serial if served else "",
         served_expires_at=format_optional_time(served.not_after) if served else None,
         error=installed.unseen or (served.why if served else ""),

@@ -36,7 +36,7 @@ def build_host_deployment(host: HostReport, installed: InstalledCertificate, cer
         evidence=Evidence.REPORT,
         last_seen=from_unix_milliseconds(host.last_reported_at(installed)),
         versions=versions,
-        service=installed.check,
+        service=installed.endpoint,
         token_ids=host.senders,
     )
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.hosts.facts import ServiceFault
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
@@ -184,3 +185,13 @@ def test_deployment_advice_covers_each_failing_status() -> None:
         [HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.CURRENT, HostDeploymentStatus.OLD_SERVED]
     ) in {f"{old_served} {not_served}", f"{not_served} {old_served}"}
     assert get_deployment_advice([HostDeploymentStatus.CURRENT]) == ""
+
+
+@pytest.mark.parametrize(
+    ("failing_ports", "endpoint"),
+    [((), "localhost:25/smtp"), ((8443, 25), "localhost:25/smtp"), ((8443,), "localhost:8443")],
+)
+def test_a_failure_is_not_attributed_to_a_working_endpoint(failing_ports, endpoint):
+    faults = tuple(ServiceFault(code="outdated", service="localhost", ports=(port,)) for port in failing_ports)
+    probe = ServedCertificateProbe(ok=not faults, faults=faults)
+    assert InstalledCertificate(check="localhost:25/smtp", served=probe).endpoint == endpoint
