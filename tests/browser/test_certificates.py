@@ -127,7 +127,7 @@ def test_failing_zone_can_be_tested_from_its_alert(admin: BrowserUser, furniture
     page.get_by_role("listitem").filter(has_text=NOWHERE["domain"]).get_by_role("button", name="Test this zone").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("DNS test for nowhere.example")
     expect(page.get_by_role("alert")).to_be_visible()
-    expect(page.get_by_role("link", name="Add credentials for this zone")).to_be_visible()
+    expect(page.get_by_role("link", name="Add credentials for this zone")).to_be_hidden()  # .env defines the provider
     assert admin.clicks() == 1
     assert violations(page) == []
     page.get_by_label("Breadcrumb").get_by_role("link", name="DNS providers").click()
