@@ -326,7 +326,9 @@ async def _verify_names_on_server(
             )
         except TlsUnavailable as error:
             place = f"{check}, site {name}" if is_site else str(check)
-            failures.append(TlsProbeResult(ok=False, message=f"{place}: {describe_check_failure(check, error)}"))
+            message = f"{place}: {describe_check_failure(check, error)}"
+            fault = ServiceFault(code=ServiceFaultCode.OTHER, service=check.host, ports=(check.port,), message=message)
+            failures.append(TlsProbeResult(ok=False, message=message, faults=(fault,)))
             if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue
