@@ -101,7 +101,8 @@ class StorageMarkers:
         if not self.is_in_pod:
             return (
                 "If a disk is not mounted, or a Vault or node with the data is down, correct that and restart the "
-                "server. If the data is lost, stop the server, and run `acme-manager-server restore FILE` "
+                "server. If the data is lost, stop the server, and run `acme-manager-server restore FILE`. "
+                "With your own backup key, add `-backup.identity-file=KEY_FILE` "
                 f"(see {locate_manual_page('operations/disaster-recovery.md')}). To "
                 "give up all certificates, tokens and keys instead, start all nodes with "
                 f"-storage.start-empty={cluster_ids} (for a service, in FLAGS of /etc/default/acme-manager)"

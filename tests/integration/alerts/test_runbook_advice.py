@@ -48,7 +48,8 @@ class Operator:
 
         The caller has caused the fault, so a periodic check of the node may already have raised the alert.
         """
-        runbook = get_runbook_entry(alert_key).with_files(DefiningFiles(issuer="config.yml"))
+        files = DefiningFiles(issuer=str(self.site.node.folder / "config.yml"))
+        runbook = get_runbook_entry(alert_key).with_files(files)
 
         async def alert_by_interface() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()

@@ -78,9 +78,8 @@ async def test_single_node_without_its_data_directory_does_not_start_empty(tmp_p
             log = await start_and_expect_refusal(node)
 
         with case("the advised restore works"):
-            advice = re.search(r"`acme-manager-server (restore .+?)`", log)[1].replace(
-                "KEY_FILE", str(tmp_path / "key")
-            )
+            command, key_flag = re.search(r"`acme-manager-server (restore .+?)`.+?`(.+?)`", log).groups()
+            advice = f"{command} {key_flag}".replace("KEY_FILE", str(tmp_path / "key"))
             with pytest.raises(CommandFailed, match="several clusters"):
                 await cluster.command(node, *advice.replace("FILE", str(backups)).split())
             await cluster.command(node, *advice.replace("FILE", str(good_backup)).split())
