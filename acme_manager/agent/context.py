@@ -8,7 +8,7 @@ import msgspec
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.certificate_files import CertificateFiles
-from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import AgentStateFile

@@ -22,8 +22,8 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.load import compute_file_sha256
 from acme_manager.agent.endpoint_checks import AgentEndpointChecker
-from acme_manager.agent.metrics import serve_metrics
-from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
+from acme_manager.agent.monitoring.metrics import serve_metrics
+from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest

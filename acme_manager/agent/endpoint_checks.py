@@ -6,7 +6,7 @@ import httpx
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.run import AgentRunner
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name

@@ -20,7 +20,6 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.apply import PlanExecutor, PlannedStepResult
 from acme_manager.agent.config.load import (
     LastValidConfigCache,
     LoadedAgentConfig,
@@ -37,22 +36,29 @@ from acme_manager.agent.destinations.results import (
     summarize_delivery_pass,
 )
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
-from acme_manager.agent.exports import update_exports
-from acme_manager.agent.failed_requests import track_failed_requests
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.hooks import HookRunner, revoke_replaced_versions
-from acme_manager.agent.inspection import (
+from acme_manager.agent.hooks.runner import HookRunner, revoke_replaced_versions
+from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
+from acme_manager.agent.monitoring.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
+from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
+from acme_manager.agent.phases.apply import PlanExecutor, PlannedStepResult
+from acme_manager.agent.phases.exports import update_exports
+from acme_manager.agent.phases.failed_requests import track_failed_requests
+from acme_manager.agent.phases.inspection import (
     absolute_config_path,
     add_local_host_state,
     add_safety_checks,
     inspect_installed_files,
 )
-from acme_manager.agent.manual_steps import Topic, build_certificate_step, build_general_step
-from acme_manager.agent.matching import complete_install_entries, list_followed_names, match_server_certificates
-from acme_manager.agent.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
-from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
+from acme_manager.agent.phases.prepared_run import PreparedRun
+from acme_manager.agent.phases.run_records import (
+    CONFIGURATION_WARNING,
+    record_config_changes,
+    record_installed_certificates,
+    record_problems_and_warnings,
+)
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
     InstalledFilesState,
@@ -61,14 +67,7 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.agent.planning.planner import plan_steps
-from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.resources import ReusableResource
-from acme_manager.agent.run_records import (
-    CONFIGURATION_WARNING,
-    record_config_changes,
-    record_installed_certificates,
-    record_problems_and_warnings,
-)
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
@@ -88,10 +87,11 @@ from acme_manager.agent.server.report import (
     build_host_report,
     get_reported_host_name,
 )
+from acme_manager.agent.state.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
 from acme_manager.agent.steps.model import OrderRetryState
-from acme_manager.agent.trust_store import TrustFileUpdater
+from acme_manager.agent.trust.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.net.tls import get_trust_store_fingerprint

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import httpx
 from prometheus_client import generate_latest
 
-from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.common.observability.metrics import METRIC_PREFIX, create_metrics_registry
 from acme_manager.common.util.clock import SystemClock
 from scripts.support.markdown_pages import ROOT, escape_cell, markdown_table

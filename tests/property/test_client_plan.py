@@ -14,7 +14,7 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     KeyRenewal,
 )
-from acme_manager.agent.diff import DEFAULT_KEY_TYPE
+from acme_manager.agent.planning.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
     FileState,

@@ -56,7 +56,7 @@ _LAZILY_IMPORTED_MODULES = (
     "cryptography.hazmat.backends.openssl",
     "acme_manager.server.app",
     "acme_manager.agent.run",
-    "acme_manager.agent.subcommands",
+    "acme_manager.agent.commands.subcommands",
     "acme_manager.server.cli.data.backup",
     "acme_manager.server.cli.data.restore",
     "acme_manager.server.cli.data.storage",

@@ -117,7 +117,7 @@ def _run_agent_or_command(flags: AgentFlags, command: str, names: Sequence[str])
 
         exec_upgrade_script(runner)
     if command or flags.dry_run or flags.import_from:
-        from acme_manager.agent.subcommands import AgentSubcommands  # the service never prints tables
+        from acme_manager.agent.commands.subcommands import AgentSubcommands  # the service never prints tables
 
         return trio.run(AgentSubcommands(runner=runner).run, command, names)
     if flags.once:

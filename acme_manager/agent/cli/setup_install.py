@@ -21,7 +21,6 @@ from acme_manager.agent.cli.setup_session import (
     describe_renewal,
     install_certificate_files,
 )
-from acme_manager.agent.new_host import record_left_out_names
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.setup import certbot
 from acme_manager.agent.setup.agent_files import (
@@ -32,6 +31,7 @@ from acme_manager.agent.setup.agent_files import (
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
+from acme_manager.agent.setup.new_host import record_left_out_names
 from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
@@ -43,7 +43,7 @@ from acme_manager.agent.setup.web_servers.detection import (
     detect_web_servers,
     get_web_server_name,
 )
-from acme_manager.agent.trust_store import read_trusted_roots
+from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict

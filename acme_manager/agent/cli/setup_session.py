@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.new_host import EnrolledEntry
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.setup.agent_files import (
     AgentInstallation,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.new_host import EnrolledEntry
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict

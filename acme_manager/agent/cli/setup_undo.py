@@ -32,7 +32,7 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
-from acme_manager.agent.trust_store import read_trusted_roots
+from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
 from acme_manager.common.config.writing import write_config_file_atomically

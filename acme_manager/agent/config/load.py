@@ -44,7 +44,7 @@ from acme_manager.agent.config.warnings import (
 from acme_manager.agent.files.folders import (
     write_text_durably,
 )
-from acme_manager.agent.hook_command import HookCommand
+from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
     KeyPath,

@@ -162,7 +162,7 @@ class ConfiguredCertificate(CertificateParams):
 
 @attrs.frozen(kw_only=True)
 class InstallEntry(ConfiguredCertificate):
-    """An entry that is written with `install`. Each run fills in the issuer and names; see `agent.matching`."""
+    """An entry that is written with `install`. Each run fills in the issuer and names; see `state.matching`."""
 
     domain: str = ""
     issuer: str = ""

@@ -35,7 +35,7 @@ from acme_manager.agent.files.layout import (
     get_certificate_paths,
 )
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.agent.hook_command import SHELL_SYNTAX_ADVICE, HookCommand
+from acme_manager.agent.hooks.command import SHELL_SYNTAX_ADVICE, HookCommand
 from acme_manager.common.config.document import (
     PASTED_KEY_MESSAGE,
     KeyPath,

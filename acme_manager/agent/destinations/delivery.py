@@ -39,9 +39,8 @@ from acme_manager.agent.destinations.targets import (
     record_delivery,
     record_program_state,
 )
-from acme_manager.agent.diff import has_server_version_regressed
-from acme_manager.agent.expired_offers import describe_expired_offer, is_expired
-from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.planning.diff import has_server_version_regressed
 from acme_manager.agent.server.client import build_request_from_config
 from acme_manager.agent.state.model import (
     DEPLOYMENT_BACKOFF,
@@ -50,7 +49,8 @@ from acme_manager.agent.state.model import (
     DestinationDeliveryState,
     destination_delivery_key,
 )
-from acme_manager.agent.trust_store import load_trust_store
+from acme_manager.agent.trust.expired_offers import describe_expired_offer, is_expired
+from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.probe import (
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,

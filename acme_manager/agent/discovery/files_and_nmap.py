@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.agent.adopt import list_files_recursively
+from acme_manager.agent.commands.adopt import list_files_recursively
 from acme_manager.agent.flags import PASSWORD_HINT
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.server.client import ServerClient

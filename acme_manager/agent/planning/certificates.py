@@ -14,15 +14,15 @@ from acme_manager.agent.config.model import (
     ListedCertificate,
     get_certificate_names,
 )
-from acme_manager.agent.diff import (
+from acme_manager.agent.planning.deletions import (
+    NO_LONGER_ON_SERVER_REASON,
+    format_retirement_advice,
+)
+from acme_manager.agent.planning.diff import (
     configured_key_type,
     find_differing_fields,
     find_fields_requiring_reissue,
     has_server_version_regressed,
-)
-from acme_manager.agent.planning.deletions import (
-    NO_LONGER_ON_SERVER_REASON,
-    format_retirement_advice,
 )
 from acme_manager.agent.planning.model import (
     NO_FILES,

@@ -6,7 +6,6 @@ from itertools import filterfalse
 
 from msgspec.structs import replace
 
-from acme_manager.agent.matching import find_read_only_identities
 from acme_manager.agent.planning.certificates import (
     guard_against_config_mistakes,
     plan_configured_certificate,
@@ -32,6 +31,7 @@ from acme_manager.agent.planning.safety_checks import (
     block_if_other_host_affected,
     block_if_rolled_back,
 )
+from acme_manager.agent.state.matching import find_read_only_identities
 from acme_manager.domain.hosts.facts import ManualStepCode
 
 _ACTION_ORDER = list(StepAction)

@@ -7,10 +7,6 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import (
     get_certificate_names,
 )
-from acme_manager.agent.diff import (
-    digest_configured_settings,
-    find_differing_fields,
-)
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.planning.certificates import (
     plan_file_update,
@@ -20,6 +16,10 @@ from acme_manager.agent.planning.deletions import (
     UNCONFIGURED_REASON,
     format_delete_advice,
     hold_back_planned_deletion,
+)
+from acme_manager.agent.planning.diff import (
+    digest_configured_settings,
+    find_differing_fields,
 )
 from acme_manager.agent.planning.model import (
     FailedServerQuery,

@@ -23,7 +23,7 @@ import trio
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
-from acme_manager.agent.diff import DEFAULT_KEY_TYPE
+from acme_manager.agent.planning.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.resources import ReusableResource
 from acme_manager.agent.server.connection import (
     CONNECT_TIMEOUT_SECONDS,

@@ -11,15 +11,15 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.new_host import (
+from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.new_host import (
     EnrolledEntry,
     HostEnrollment,
     choose_enrolled_entry,
     refresh_enrollment,
     submit_enrollment_token,
 )
-from acme_manager.agent.run import AgentRunner, AgentRunResult
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically

@@ -11,9 +11,14 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.agent.new_host import WEB_SERVER_PROGRAMS, EnrolledEntry, HostEnrollment, list_running_config_files
 from acme_manager.agent.setup.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.new_host import (
+    WEB_SERVER_PROGRAMS,
+    EnrolledEntry,
+    HostEnrollment,
+    list_running_config_files,
+)
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name

@@ -1,1 +1,1 @@
-"""The handlers of planned steps. `agent/apply.py` selects the handler, and reports its result."""
+"""The handlers of planned steps. `agent/phases/apply.py` selects the handler, and reports its result."""

@@ -9,28 +9,28 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.diff import (
-    digest_configured_settings,
-    is_older_than_installed,
-)
-from acme_manager.agent.expired_offers import would_renewal_be_expired
 from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
 )
-from acme_manager.agent.planning.model import PlannedStep, StepAction
-from acme_manager.agent.restore_advice import (
-    describe_older_server_version,
-    describe_renewal_without_lost_names,
-    find_lost_issuer_move,
-    find_missing_names,
+from acme_manager.agent.planning.diff import (
+    digest_configured_settings,
+    is_older_than_installed,
 )
+from acme_manager.agent.planning.model import PlannedStep, StepAction
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider
 from acme_manager.agent.steps.model import OlderVersionRefused, PlannedStepFailed, require_configured_certificate
 from acme_manager.agent.steps.orders import CertificateOrderer
+from acme_manager.agent.steps.restore_advice import (
+    describe_older_server_version,
+    describe_renewal_without_lost_names,
+    find_lost_issuer_move,
+    find_missing_names,
+)
+from acme_manager.agent.trust.expired_offers import would_renewal_be_expired
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer

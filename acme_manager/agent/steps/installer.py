@@ -13,19 +13,19 @@ import trio
 
 from acme_manager.agent.config.model import ConfiguredCertificate, InstallEntry, KeyRenewal
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.diff import (
-    digest_configured_settings,
-    find_differing_fields,
-)
-from acme_manager.agent.expired_offers import describe_expired_offer
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.key_origins import AgentKey
-from acme_manager.agent.manual_steps import Topic, build_general_step
+from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
+from acme_manager.agent.planning.diff import (
+    digest_configured_settings,
+    find_differing_fields,
+)
 from acme_manager.agent.planning.model import PlannedStep
 from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
+from acme_manager.agent.trust.expired_offers import describe_expired_offer
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle

@@ -9,9 +9,6 @@ import attrs
 import trio
 
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.diff import (
-    DEFAULT_KEY_TYPE,
-)
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.formats import (
     generate_private_key_pem,
@@ -19,6 +16,9 @@ from acme_manager.agent.files.formats import (
 )
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.files.retained_keys import read_reusable_key
+from acme_manager.agent.planning.diff import (
+    DEFAULT_KEY_TYPE,
+)
 from acme_manager.agent.planning.model import PlannedStep
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate

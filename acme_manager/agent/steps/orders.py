@@ -16,7 +16,7 @@ from acme_manager.agent.files.formats import (
     build_base64_csr,
     key_matches_certificate,
 )
-from acme_manager.agent.hooks import try_defer_revocation
+from acme_manager.agent.hooks.runner import try_defer_revocation
 from acme_manager.agent.planning.model import PlannedStep
 from acme_manager.agent.server.client import build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.server.report import get_reported_host_name
-from acme_manager.agent.trust_store import load_trust_store
+from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.coverage import (
     CoverageGap,
     find_gaps_in_configurations,

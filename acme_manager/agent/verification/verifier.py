@@ -23,10 +23,10 @@ from msgspec.structs import replace
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.hook_command import HookCommand, run_hook_command
-from acme_manager.agent.metrics import AgentMetrics
-from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
-from acme_manager.agent.trust_store import load_trust_store
+from acme_manager.agent.hooks.command import HookCommand, run_hook_command
+from acme_manager.agent.monitoring.metrics import AgentMetrics
+from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.advice import (
     RELOAD_COMMAND,
     combine_observations_into_result,

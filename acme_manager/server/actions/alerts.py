@@ -29,16 +29,16 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.alerts.certificate_alerts import get_certificate_group
-from acme_manager.server.services.alerts.certificate_fix import is_dismissible
-from acme_manager.server.services.alerts.forecasts import explain_outage
+from acme_manager.server.services.alerts.fixes.certificate_fix import is_dismissible
 from acme_manager.server.services.alerts.grouping import (
     CertificateCase,
     CertificateCaseGroup,
     worst_severity,
 )
-from acme_manager.server.services.alerts.host_alerts import limit_host_alerts
+from acme_manager.server.services.alerts.health.forecasts import explain_outage
 from acme_manager.server.services.alerts.problem_list import ProblemList
+from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.alerts.rules.host_alerts import limit_host_alerts
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.server.services.catalogue.views import CatalogueQuery, DashboardOverview

@@ -10,7 +10,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.adopt import scan_for_certificates
+from acme_manager.agent.commands.adopt import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx

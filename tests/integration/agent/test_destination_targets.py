@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.destinations.program import DestinationProgram, DestinationProgramFailed
 from acme_manager.agent.state.model import DeliveryFailureCause
-from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.common.plugin_runner import locate_shipped_plugin
 from acme_manager.domain.certificates.certificate import certificate_to_json
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program

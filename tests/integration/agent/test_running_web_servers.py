@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from acme_manager.agent import new_host
+from acme_manager.agent.setup import new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.coverage import select_unserved_names
 from acme_manager.agent.verification.evidence import CertificateEvidence

@@ -29,7 +29,8 @@ CLIENT = Path(sys.executable).with_name("acme-manager-client")
 IMPORTS = f"""
 from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli import setup_host
-from acme_manager.agent import run, subcommands
+from acme_manager.agent import run
+from acme_manager.agent.commands import subcommands
 from acme_manager.agent.verification import listeners, service_config
 from tests.support.fork_server import NO_SERVICE_CONFIGS
 

@@ -15,7 +15,7 @@ from prometheus_client import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.util.clock import SystemClock
 from scripts.generators import metrics_reference

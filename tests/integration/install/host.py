@@ -40,7 +40,8 @@ _AGENT_IMPORTS = """
 import pathlib, sys
 sys.path.insert(0, {source!r})
 import cryptography.hazmat.backends.openssl, httpcore
-from acme_manager.agent import run, subcommands
+from acme_manager.agent import run
+from acme_manager.agent.commands import subcommands
 from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.verification import service_config
 

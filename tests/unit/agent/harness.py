@@ -23,7 +23,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent import run
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable

@@ -9,11 +9,11 @@ import attrs
 import pytest
 from msgspec.structs import asdict
 
+from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
-from acme_manager.agent.matching import certificate_identity
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.agent.state.matching import certificate_identity
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.common.errors import ConfigInvalid, InputRejected
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step
@@ -176,7 +176,7 @@ async def test_search_timeout_keeps_the_files_and_blames_no_service(
     host.configure(OWN, INSTALL)
     await run_actions(host)
     host.configure(OWN)
-    for module in ("inspection", "subcommands"):
+    for module in ("phases.inspection", "commands.subcommands"):
         monkeypatch.setattr(f"acme_manager.agent.{module}.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
     assert "timed out: the next run searches again" in (await host.run()).problems[0]
     assert await AgentSubcommands(runner=host.runner(yes=True)).run("delete", ["shared"]) == INCOMPLETE
@@ -226,7 +226,9 @@ async def test_move_to_a_covering_certificate_is_no_error(
         assert (await host.run()).exit_code == exit_code
     assert host.text("ca/own.example.org.key")
     assert not host.server.calls
-    monkeypatch.setattr("acme_manager.agent.inspection.find_config_file_referencing", lambda _paths: "nginx.conf")
+    monkeypatch.setattr(
+        "acme_manager.agent.phases.inspection.find_config_file_referencing", lambda _paths: "nginx.conf"
+    )
     assert (await host.run()).exit_code == INCOMPLETE
 
 

@@ -21,7 +21,7 @@ from acme_manager.agent.config.model import (
     KeyRenewal,
     ListedCertificate,
 )
-from acme_manager.agent.diff import digest_configured_settings, is_older_than_installed
+from acme_manager.agent.planning.diff import digest_configured_settings, is_older_than_installed
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
     FileState,

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
-from acme_manager.agent.adopt import run_import_command
+from acme_manager.agent.commands.adopt import run_import_command
+from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.daemon import run_agent_once
 from acme_manager.agent.files.formats import (
     detect_key_type,
@@ -27,7 +28,6 @@ from acme_manager.agent.files.formats import (
 )
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.steps.installer import CertificateInstaller
-from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.storage.keys import build_private_key_backup_path
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate

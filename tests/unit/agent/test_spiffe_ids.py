@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.matching import has_unsafe_file_name
+from acme_manager.agent.state.matching import has_unsafe_file_name
 from acme_manager.domain.certificates.certificate import Certificate
 
 

@@ -23,12 +23,12 @@ from acme_manager.agent.files.export_folder import (
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
-from acme_manager.agent.hook_command import HookCommand, run_hook_command
+from acme_manager.agent.hooks.command import HookCommand, run_hook_command
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in
 from acme_manager.agent.setup.targets.local_questions import PASSWORD_QUESTION, ask_for_export
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.agent.trust_store import load_trust_store
+from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult, verify_served_certificate
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from acme_manager.agent.config.model import CertificateExport, CertificateFileFormat, parse_check_addresses
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.agent.hook_command import HookCommand
+from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.agent.setup.agent_service import read_unit_properties
 from acme_manager.agent.setup.targets.model import TargetRequest
 from acme_manager.common.installation.host_commands import HostCommandFailed, find_executable

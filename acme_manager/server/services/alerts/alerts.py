@@ -15,14 +15,14 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader
 from acme_manager.domain.health.health import HealthTotals
-from acme_manager.server.services.alerts.blocked_renewals import add_blocked_renewals
-from acme_manager.server.services.alerts.forecasts import build_forecast
 from acme_manager.server.services.alerts.grouping import iter_cases
-from acme_manager.server.services.alerts.health_report import HealthReport, build_health_report
+from acme_manager.server.services.alerts.health.blocked_renewals import add_blocked_renewals
+from acme_manager.server.services.alerts.health.forecasts import build_forecast
+from acme_manager.server.services.alerts.health.health_report import HealthReport, build_health_report
 from acme_manager.server.services.alerts.node_state import NodeState, ProblemSources
 from acme_manager.server.services.alerts.problem_list import ProblemList
 from acme_manager.server.services.alerts.rule import FAILED_RULE_CODE, Effect
-from acme_manager.server.services.alerts.rules import LOCAL_RULE, ProblemsByRule, link_problems, run_rules
+from acme_manager.server.services.alerts.rules.registry import LOCAL_RULE, ProblemsByRule, link_problems, run_rules
 from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.server.services.catalogue.views import DashboardOverview
 

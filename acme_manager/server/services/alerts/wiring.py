@@ -10,9 +10,9 @@ from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.alerts.alerts import AlertCollector
+from acme_manager.server.services.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.alerts.node_alerts import NodeAlertExchange
-from acme_manager.server.services.alerts.obstacles import RenewalObstacleTracker
-from acme_manager.server.services.alerts.rules import RULES
+from acme_manager.server.services.alerts.rules.registry import RULES
 from acme_manager.server.services.alerts.server_url import ManualUrlMetric
 from acme_manager.server.services.alerts.system import SystemAlertContext
 from acme_manager.server.services.backup.status import BackupStatus

@@ -61,8 +61,8 @@ from acme_manager.server.http_server.requests.query import list_sent_parameters,
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.activity.attempts import RUNNING
-from acme_manager.server.services.alerts.certificate_cause import diagnose_certificate
-from acme_manager.server.services.alerts.certificate_fix import CertificateFixes
+from acme_manager.server.services.alerts.fixes.certificate_cause import diagnose_certificate
+from acme_manager.server.services.alerts.fixes.certificate_fix import CertificateFixes
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.catalogue.views import CatalogueEntry
 from acme_manager.server.services.certificate_store.versions import distinct_valid_versions

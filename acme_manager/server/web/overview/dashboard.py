@@ -47,10 +47,10 @@ from acme_manager.server.actions.silences import (
 )
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.alerts.certificate_alerts import get_certificate_group
 from acme_manager.server.services.alerts.grouping import (
     CertificateCase,
 )
+from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
 from acme_manager.server.services.catalogue.views import (
     CatalogueEntry,
     CatalogueQuery,

@@ -14,10 +14,10 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from acme_manager.agent.apply import PlannedStepResult
 from acme_manager.agent.cli import setup_host, setup_install
 from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.phases.apply import PlannedStepResult
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment

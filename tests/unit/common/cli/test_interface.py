@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.metrics import AgentMetrics
+from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.common.cli.goflags import format_flag_value
 from acme_manager.common.config.flag_types import list_declared_flags
 from acme_manager.common.config.model import Flags

@@ -96,7 +96,7 @@ def public_ca(monkeypatch: pytest.MonkeyPatch) -> None:
         return attrs.evolve(stored, certificate=record, cert=leaf, ca_issuer=format_chain(FULL_CHAIN))
 
     monkeypatch.setattr(Server, "_issue", issue_with_chain)
-    monkeypatch.setattr("acme_manager.agent.trust_store.read_system_roots", lambda: ROOTS)
+    monkeypatch.setattr("acme_manager.agent.trust.trust_store.read_system_roots", lambda: ROOTS)
     monkeypatch.setattr("acme_manager.server.services.endpoints.trust.read_system_roots", lambda: ROOTS)
 
 

@@ -24,9 +24,9 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from acme_manager.agent import metrics as agent_metrics
-from acme_manager.agent.adopt import scan_for_certificates
+from acme_manager.agent.commands.adopt import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.monitoring import metrics as agent_metrics
 from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.common.config import readers
 from acme_manager.common.config.flags import Flags

@@ -34,8 +34,8 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/server/api/issuers/test_issuer_settings.py",
     "unit/server/api/issuers/test_renewability.py",
     "unit/server/services/impact/test_predictions.py",
-    "unit/server/services/alerts/test_host_problems.py",
-    "unit/server/services/alerts/test_crl_expiry.py",
+    "unit/server/services/alerts/rules/test_host_problems.py",
+    "unit/server/services/alerts/health/test_crl_expiry.py",
     "unit/admin_cli/commands/certificates/test_rejected_certificates.py",
     "unit/server/services/dane/test_tlsa_monitor.py",
     "unit/server/services/endpoints/test_checks.py",
@@ -62,7 +62,9 @@ UNTESTED = {
     "offboarding": "tests/unit/server/access/test_offboarding.py follows the advice",
     **dict.fromkeys(("backups off", "backup failed"), "tests/unit/server/services/backup/test_scheduler.py covers it"),
     **dict.fromkeys(("no_issuer", "held"), "the tests of issuers and of bulk operations cover it"),
-    **dict.fromkeys(("failed rule", "renewal blocked"), "tests/unit/server/services/alerts/test_rules.py covers it"),
+    **dict.fromkeys(
+        ("failed rule", "renewal blocked"), "tests/unit/server/services/alerts/rules/test_rules.py covers it"
+    ),
     **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),
     **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
     **dict.fromkeys(
@@ -74,7 +76,7 @@ UNTESTED = {
     "manual renewal": "tests/unit/server/services/imports/test_reminders.py follows the advice",
     **dict.fromkeys(
         ("expiring token", "host token expired", "host secret superseded"),
-        "tests/unit/server/services/alerts/test_token_expiry.py follows the advice",
+        "tests/unit/server/services/alerts/rules/test_token_expiry.py follows the advice",
     ),
     "host access revoked": "tests/unit/admin_cli/commands/hosts/test_key_replacement_outage.py follows the advice",
     **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),

@@ -15,7 +15,6 @@ from acme_manager.agent.config.model import AgentConfig, Destination
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.program import PROGRAMS_NEEDING_LIBRARIES, DestinationProgramFailed
 from acme_manager.agent.destinations.results import DestinationStatus
-from acme_manager.agent.matching import complete_install_entries
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
@@ -33,6 +32,7 @@ from acme_manager.agent.setup.targets.remote.draft import (
 )
 from acme_manager.agent.setup.targets.remote.trial import preview_delivery, require_prerequisites
 from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.agent.state.matching import complete_install_entries
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.cli.prompts import is_secret_variable
 from acme_manager.common.config.writing import write_config_file_atomically

@@ -11,7 +11,7 @@ from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointP
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.node_state import NodeState
-from acme_manager.server.services.alerts.token_expiry import TokenExpiry
+from acme_manager.server.services.alerts.rules.token_expiry import TokenExpiry
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.runtime.background_tasks import WorkerRun

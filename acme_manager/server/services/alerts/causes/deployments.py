@@ -21,7 +21,7 @@ from acme_manager.domain.hosts.legacy_reports import (
 )
 from acme_manager.server.services.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.alerts.grouping import CertificateCase
-from acme_manager.server.services.alerts.renewal_blockers import TOKEN_ALERT_PREFIX
+from acme_manager.server.services.alerts.health.renewal_blockers import TOKEN_ALERT_PREFIX
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.hosts.status.refusal import RefusalReason

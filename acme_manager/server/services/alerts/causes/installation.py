@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT
-from acme_manager.server.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
+from acme_manager.server.services.alerts.health.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.server.services.alerts.system import NO_LEADER_ALERT_KEY, SystemAlertContext
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 from acme_manager.server.services.runtime.background_tasks import WorkerRun

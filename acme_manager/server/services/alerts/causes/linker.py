@@ -14,7 +14,7 @@ from acme_manager.server.services.alerts.causes.clock import ClockCauses
 from acme_manager.server.services.alerts.causes.deployments import DeploymentCauses
 from acme_manager.server.services.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.alerts.causes.orders import OrderCauses
-from acme_manager.server.services.alerts.certificate_fix import BlockerFixes, CertificateFixes
+from acme_manager.server.services.alerts.fixes.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.node_state import NodeState
 from acme_manager.server.services.hosts.status.problems import HostFacts

@@ -9,13 +9,13 @@ from acme_manager.domain.health.condition import BlockingSetting, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.server.dns.challenge import is_within_zone
-from acme_manager.server.services.alerts.blockages import BlockageIndex
 from acme_manager.server.services.alerts.causes.installation import InstallationCauses
-from acme_manager.server.services.alerts.credentials_fix import list_required_credentials
+from acme_manager.server.services.alerts.fixes.credentials_fix import list_required_credentials
 from acme_manager.server.services.alerts.grouping import CertificateCase
+from acme_manager.server.services.alerts.health.blockages import BlockageIndex
+from acme_manager.server.services.alerts.health.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
 from acme_manager.server.services.alerts.node_state import NodeState
-from acme_manager.server.services.alerts.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
-from acme_manager.server.services.alerts.token_expiry import TokenExpiry
+from acme_manager.server.services.alerts.rules.token_expiry import TokenExpiry
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 

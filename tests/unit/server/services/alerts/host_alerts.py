@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.visibility import Reader
-from acme_manager.server.services.alerts.host_alerts import build_problems_of_host, limit_host_alerts
 from acme_manager.server.services.alerts.problem_list import ProblemList
+from acme_manager.server.services.alerts.rules.host_alerts import build_problems_of_host, limit_host_alerts
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 

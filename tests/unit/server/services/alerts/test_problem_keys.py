@@ -13,8 +13,9 @@ from pathlib import Path
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.endpoints.status import build_endpoint_alert_key
-from acme_manager.server.services.alerts import blocked_renewals, discovery_alerts
 from acme_manager.server.services.alerts.causes.orders import OrderCauses
+from acme_manager.server.services.alerts.health import blocked_renewals
+from acme_manager.server.services.alerts.rules import discovery_alerts
 from acme_manager.server.services.alerts.system import build_dependency_problem
 from acme_manager.server.services.dane import tlsa_monitor
 

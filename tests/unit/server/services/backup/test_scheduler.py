@@ -18,7 +18,7 @@ from acme_manager.common.config.embedded import EmbeddedConfig, StorageSecret
 from acme_manager.common.config.model import Flags
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.alerts.backups import find_backup_problems
+from acme_manager.server.services.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.backup import folders, scheduler
 from acme_manager.server.services.backup.backup import track_backup_outcome
 from acme_manager.server.services.backup.directory import list_backups, name_new_backup

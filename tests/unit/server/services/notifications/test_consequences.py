@@ -11,8 +11,8 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.server.services.alerts import rules
 from acme_manager.server.services.alerts.rule import Rule
+from acme_manager.server.services.alerts.rules import registry
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.notifications.site import ADMINISTRATORS, open_site
 
@@ -28,7 +28,7 @@ def build_consequence(owner: str, name: str, **fields) -> Problem:
 def problems(monkeypatch) -> list[Problem]:
     """The result of the only registered rule."""
     found = []
-    monkeypatch.setattr(rules, "RULES", [Rule("test", lambda _state: found)])
+    monkeypatch.setattr(registry, "RULES", [Rule("test", lambda _state: found)])
     return found
 
 

@@ -82,7 +82,7 @@ async def test_unverified_certificate_does_not_hide_an_outage(monkeypatch):
 
 
 async def test_request_counts_the_groups_that_it_does_not_read_and_receivers_get_all(monkeypatch):
-    monkeypatch.setattr("acme_manager.server.services.alerts.host_alerts._MAX_GROUPS_PER_KIND_AND_REQUEST", 12)
+    monkeypatch.setattr("acme_manager.server.services.alerts.rules.host_alerts._MAX_GROUPS_PER_KIND_AND_REQUEST", 12)
     async with open_site(monkeypatch) as site:
         for number in range(15):
             host_report = AgentHostReport(host=f"web{number}", undone=(f"step {number} failed",))

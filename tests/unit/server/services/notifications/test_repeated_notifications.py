@@ -14,8 +14,8 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.schedule import Notification, NotificationSendResult
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.alerts import rules
 from acme_manager.server.services.alerts.rule import Rule
+from acme_manager.server.services.alerts.rules import registry
 from acme_manager.server.services.notifications.history import SENT_NOTIFICATIONS, StatesByReceiver
 from acme_manager.server.services.notifications.notifier import Notifier
 from tests.unit.server.services.harness import NOW
@@ -27,7 +27,7 @@ from tests.unit.server.services.notifications.site import ADMINISTRATORS, Site, 
 def problems(monkeypatch) -> list[Problem]:
     """The result of the only registered rule."""
     found = []
-    monkeypatch.setattr(rules, "RULES", [Rule("test", lambda _state: found)])
+    monkeypatch.setattr(registry, "RULES", [Rule("test", lambda _state: found)])
     return found
 
 

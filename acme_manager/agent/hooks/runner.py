@@ -1,0 +1,375 @@
+"""Runs the hooks of a run: before anything changes on the server, and after files have changed on this host.
+
+If `post_cmd_run` fails, the host rolls back to the previous versions, and forward again if the command fails with those
+too. So a replaced version is revoked only once the new version is served everywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+
+import attrs
+import structlog
+import trio
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
+from acme_manager.agent.hooks.command import HookCommand, run_hook_command
+from acme_manager.agent.hooks.reload_advice import describe_failed_reload
+from acme_manager.agent.planning.model import PlannedStep, StepAction
+from acme_manager.agent.planning.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
+from acme_manager.agent.server.client import build_request_params
+from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.model import (
+    CertificateStateEntry,
+    DeliveryStage,
+    LocalDeployments,
+    LocalDeploymentState,
+    PostDeployHook,
+    group_deployments_by_command,
+    select_due_deployments,
+    update_deployments_after_verification,
+)
+from acme_manager.agent.state.state_file import collecting_state_write_errors
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+
+_log = structlog.get_logger(__name__)
+_SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})
+
+
+@attrs.frozen(kw_only=True)
+class HookRunner:
+    """Runs `pre_cmd_run` and `post_cmd_run`, and rolls back certificates that make `post_cmd_run` fail."""
+
+    context: RunContext
+    environ: Mapping[str, str] = attrs.field(repr=False)
+    nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a command fail
+
+    @property
+    def common(self) -> CommonSection:
+        """The `common` section of the configuration, which has the hook settings."""
+        return self.context.common
+
+    @property
+    def due_deployments(self) -> LocalDeployments:
+        """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
+        deployments = select_due_deployments(
+            self.context.state.deliveries, self.context.unix_now, forced=self.context.forced
+        )
+        return {
+            identity: deployment
+            for identity, deployment in deployments.items()
+            if self.common.cmd_enabled
+            or not (self._post_commands_by_identity.get(identity) or self.common.post_cmd_run)
+        }
+
+    async def run_pre_command(self, steps: Iterable[PlannedStep]) -> list[str]:
+        """Run `pre_cmd_run` if anything is about to change on the server, and return its errors."""
+        changing = [step.identity for step in steps if step.action in _SERVER_ACTIONS]
+        return await self._run_and_log_command(
+            self._build_command_if_enabled(self.common.pre_cmd_run, self.common.pre_cmd_timeout), changing
+        )
+
+    async def run_post_commands(self) -> list[str]:
+        """Run the due `post_cmd_run` commands, the certificates' own before the common one, and return the errors.
+
+        If a command fails, certificates with `rollback` return to their previous version, and the command runs again.
+        If it fails again, the new version is not the cause: that version is reinstalled, and from then on only the
+        command is retried.
+        """
+        problems: list[str] = []
+        deployments = self.due_deployments
+        await self._save_deployments(deployments)
+        for command_line, hooks_by_identity in group_deployments_by_command(
+            deployments, self._post_commands_by_identity, self.common.post_cmd_run
+        ).items():
+            command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
+            errors = await self._run_and_record_post_command(command, hooks_by_identity)
+            problems += errors
+            if errors:
+                problems += await self._roll_back_and_retry_command(command, hooks_by_identity)
+        return problems
+
+    async def run_export_command(self, command_line: str, identity: str) -> list[str]:
+        """Run the `post_cmd_run` of one of a certificate's exports, and return its errors."""
+        command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
+        return await self._run_and_log_command(command, [identity])
+
+    async def record_verification_results(
+        self, faults: Mapping[str, str], serving_other_certificate: Collection[str]
+    ) -> dict[str, str]:
+        """Record what services serve, and return by identity why and when `post_cmd_run` will be retried.
+
+        The arguments are those of `update_deployments_after_verification`.
+        """
+        await self._save_deployments(
+            update_deployments_after_verification(self.context.state.deliveries, faults, serving_other_certificate)
+        )
+        return {
+            identity: (
+                f"{_add_log_advice(deployment.why) if identity in serving_other_certificate else deployment.why}; "
+                f"post_cmd_run is retried after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
+            )
+            for identity, deployment in self.context.state.deliveries.items()
+            if not deployment.served
+            and deployment.is_in_backoff(self.context.unix_now)
+            and not deployment.may_hook_be_running(self.context.unix_now, self.common.post_cmd_timeout)
+            and self._build_command_if_enabled(
+                self._post_commands_by_identity.get(identity, "") or self.common.post_cmd_run, 0
+            )
+        }
+
+    async def _run_and_record_post_command(
+        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
+    ) -> list[str]:
+        """Run a command and return its errors. The attempt is recorded first, as the command may stop this agent."""
+        previous = {identity: self.context.state.deliveries[identity] for identity in hooks_by_identity}
+        if command is not None:
+            await self._save_deployments(
+                {
+                    identity: deployment.with_attempt_started(self.context.unix_now)
+                    for identity, deployment in previous.items()
+                }
+            )
+        errors = await self._run_and_log_command(command, list(hooks_by_identity))
+        updated = {
+            identity: deployment.without(hooks_by_identity[identity], self.context.unix_now)
+            for identity, deployment in previous.items()
+        }
+        if command is not None and errors:
+            reason = f"{FAILED_RELOAD_ERROR}, because {describe_failed_reload(command.text, errors[0])}"
+            updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
+        await self._save_deployments(updated)
+        return errors
+
+    async def _roll_back_and_retry_command(
+        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
+    ) -> list[str]:
+        """Retry a failed command with the previous versions, and return a message if the rollback stays in place."""
+        deployments = self.context.state.deliveries
+        suspects = [identity for identity in hooks_by_identity if not deployments[identity].blameless]
+        rolled_back: dict[str, PemBundle] = {}
+        for identity in suspects:
+            replaced_parts = await roll_back_certificate(identity, self.context)
+            if replaced_parts:
+                rolled_back[identity] = replaced_parts
+        if not rolled_back:
+            return []
+        if await self._run_and_record_post_command(
+            command, {identity: hooks_by_identity[identity] for identity in rolled_back}
+        ):
+            for identity, parts in rolled_back.items():
+                await undo_rollback(identity, parts, self.context)
+            deployments = self.context.state.deliveries
+            await self._save_deployments(
+                {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
+            )
+            return []
+        with collecting_state_write_errors(self.nonfatal_errors):
+            for identity, parts in rolled_back.items():
+                await record_rollback(identity, parts, self.context)
+        return [f"rolled back to the previous version: {', '.join(rolled_back)}"]
+
+    @property
+    def _post_commands_by_identity(self) -> Mapping[str, str]:
+        return {
+            identity: configured.post_cmd_run
+            for identity, configured in self.context.config.certificates_by_identity.items()
+        }
+
+    async def _save_deployments(self, deployments: Mapping[str, LocalDeploymentState | None]) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: state.with_deployments(deployments), self.nonfatal_errors
+        )
+
+    def _build_command_if_enabled(self, command_line: str, timeout: float) -> HookCommand | None:
+        if not (self.common.cmd_enabled and command_line.strip()):
+            return None
+        return HookCommand(text=command_line, timeout=timeout, shell=self.common.cmd_shell)
+
+    async def _run_and_log_command(self, command: HookCommand | None, changed_identities: Sequence[str]) -> list[str]:
+        if command is None or not changed_identities:
+            return []
+        problem = await run_hook_command(command, changed_identities, self.environ)
+        self.context.metrics.count_command_run(command.program, succeeded=not problem)
+        if problem:
+            _log.error(
+                "pre_cmd_run or post_cmd_run command failed: fix the cause shown in the err field",
+                command=command.program,
+                err=problem,
+                alerted_as="undone",
+            )
+        return [problem] if problem else []
+
+
+async def explain_unusable_rollback_target(previous_pem: str, entry: CertificateStateEntry, context: RunContext) -> str:
+    """Return why a previous version can't be used until the new version is retried; empty if it can."""
+    try:
+        expires_at = parse_leaf_certificate(previous_pem).not_after
+    except ValueError:
+        return "can't be read"
+    latest_now = max(filter(None, (context.clock.now(), context.server_client.server_time)))
+    if (expires_at - latest_now).total_seconds() <= ROLLBACK_RETRY_DELAY_SECONDS:
+        return "has expired, or will expire before the new version is retried"
+    revoked = None
+    with suppress(ServerUnavailable):
+        revoked = await context.server_client.is_version_revoked(entry, hash_pem_text(previous_pem))
+    return "is revoked" if revoked or (revoked is None and context.common.revoke_on_update) else ""
+
+
+async def roll_back_certificate(identity: str, context: RunContext) -> PemBundle | None:
+    """Install the previous version, and return the version that it replaces; None if nothing was changed.
+
+    A rollback needs the `rollback` setting, and a previous version that stays usable until the new one is retried.
+    """
+    configured = context.config.certificates_by_identity.get(identity)
+    entry = context.state_file.entries.get(identity)
+    files = context.certificate_files(identity)
+    if configured is None or not configured.rollback or entry is None:
+        return None
+    try:
+        current = await trio.to_thread.run_sync(files.read_installed)
+        previous = await trio.to_thread.run_sync(files.read_previous_certificate)
+        differs = previous and hash_pem_text(previous) != hash_pem_text(current.certificate)
+        unusable_reason = await explain_unusable_rollback_target(previous, entry, context) if differs else ""
+        if unusable_reason:
+            _log.warning(
+                "post_cmd_run failed, but the certificate was not rolled back, because the previous version "
+                f"{unusable_reason}. The new certificate stays installed: check the command's output in this log",
+                certificate=identity,
+            )
+            return None
+        return current if await trio.to_thread.run_sync(roll_back_to_previous_version, files.paths) else None
+    except InstallRefused as error:
+        _log.error(
+            "rollback to the previous certificate failed after post_cmd_run failed: fix the cause shown in "
+            "the err field, and check the services that use the certificate",
+            certificate=identity,
+            err=str(error),
+        )
+        return None
+
+
+async def undo_rollback(identity: str, newer_version: PemBundle, context: RunContext) -> None:
+    """Reinstall the newer version, which did not cause the failure. If that fails, the next run fetches it."""
+    try:
+        await trio.to_thread.run_sync(
+            partial(context.certificate_files(identity).install, newer_version, context.clock.now(), bundle=False)
+        )
+    except InstallRefused as error:
+        _log.error(
+            "the rollback did not help, and the new certificate could not be put back, so the previous certificate "
+            "stays installed. The next run tries again; if this repeats, fix the cause in the err field",
+            certificate=identity,
+            err=str(error),
+        )
+
+
+async def record_rollback(identity: str, newer_version: PemBundle, context: RunContext) -> None:
+    """Record that the previous version stays, because the newer version made the command fail. Raises OSError."""
+    # Not from the state file, which lacks this version if the agent died right after installing it.
+    rejected_fingerprint = hash_pem_text(newer_version.certificate)
+    installed = await trio.to_thread.run_sync(context.certificate_files(identity).read_installed)
+    installed_fingerprint = hash_pem_text(installed.certificate)
+    if installed_fingerprint == rejected_fingerprint:  # only other files had changed
+        return
+    _log.warning(
+        "rolled back to the previous version of the certificate, because post_cmd_run failed with the "
+        "new certificate. Check the command's output in this log; the agent retries the new certificate "
+        "later",
+        certificate=identity,
+    )
+    context.metrics.rollbacks.inc()
+    times = {"issued_at": 0, "installed_at": context.unix_now, "given_up_at": context.unix_now}
+    await context.state_file.update_entry(
+        identity, fingerprint=installed_fingerprint, given_up=rejected_fingerprint, files=(), **times
+    )
+
+
+async def try_defer_revocation(identity: str, context: RunContext) -> bool:
+    """Mark the installed version for revocation once its successor is verified. Return whether that worked.
+
+    Returns False if no version is installed, or if the server does not support a later revocation.
+    """
+    entry = context.state_file.entries.get(identity)
+    if (
+        entry is None
+        or not entry.fingerprint
+        or await context.server_client.is_version_revoked(entry, entry.fingerprint) is None
+    ):
+        return False
+    await context.state_file.update_entry(identity, doomed=entry.fingerprint)
+    return True
+
+
+async def revoke_replaced_versions(
+    context: RunContext, still_served: Collection[str], not_seen: Collection[str]
+) -> list[str]:
+    """Perform the deferred revocations of certificates whose new version is installed and served.
+
+    `still_served` has the identities for which a service on this host may still present an earlier version, and
+    `not_seen` the identities whose new version no service has presented. Returns the errors. Raises OSError.
+    """
+    problems: list[str] = []
+    server_client = context.server_client
+    state_file = context.state_file
+    if not context.common.revoke_on_update:
+        return problems
+    for identity, entry in state_file.entries.items():
+        deployment = state_file.state.deliveries.get(identity)
+        if entry.fingerprint == entry.doomed or not entry.doomed or (deployment and not deployment.served):
+            continue
+        if identity in still_served or _is_rollout_in_progress(identity, entry, context):
+            continue
+        configured = context.config.certificates_by_identity.get(identity)
+        if identity in not_seen and not (configured and configured.destinations):
+            _log.warning(
+                "the replaced certificate is not revoked, because the agent has found no service that serves the new "
+                "certificate. Add 'check: host:port' to the certificate's entry. To revoke without verification, set "
+                "'verify: false' in 'common'",
+                certificate=identity,
+            )
+            continue
+        try:
+            if (await server_client.list_hosts_using_certificate(entry, outdated=True)).keys() - {
+                get_reported_host_name()
+            }:
+                continue
+            server_certificate = (await server_client.fetch_certificate(entry)).certificate
+            # Otherwise the installed version would be revoked too.
+            if server_certificate.fingerprint == entry.fingerprint:
+                await server_client.update_certificate(
+                    build_request_params(server_certificate, csr=server_certificate.csr, revoke=True)
+                )
+                await state_file.update_entry(identity, doomed="")
+        except AcmeManagerError as error:
+            problems.append(f"{identity}: the old certificate is not revoked yet: {error}")
+    return problems
+
+
+def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context: RunContext) -> bool:
+    """Return whether a destination, or another host with this folder, may still have an earlier version."""
+    configured = context.config.certificates_by_identity.get(identity)
+    state = context.state
+    destinations = configured.destinations if configured else ()
+    deliveries = [state.get_destination_delivery(name, identity) for name in destinations]
+    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.unix_now)
+    if any(identity in section["commands"] for section in active_hosts):
+        return True
+    return not all(
+        delivery.stage is DeliveryStage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries
+    )
+
+
+def _add_log_advice(fault: str) -> str:
+    """Return a fault with advice to check the service's log, unless verification has given that advice already."""
+    advice = "check the service's log"
+    return fault if advice in fault else f"{fault}; {advice}, and that its configuration uses the new file"

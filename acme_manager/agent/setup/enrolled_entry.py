@@ -1,0 +1,72 @@
+"""Chooses the configuration entry for the certificate of an install command, by the agent's own matching rules."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.state.matching import match_server_certificates
+from acme_manager.agent.state.state_file import open_state_file
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
+
+
+@attrs.frozen(kw_only=True)
+class EnrolledEntry:
+    """The entry that installs an enrolled certificate, and the certificate that each of the agent's files holds."""
+
+    identity: str
+    certificate_key: str
+    certificate_keys_by_file: Mapping[Path, str]
+
+    @property
+    def files(self) -> Collection[Path]:
+        """The files of the enrolled certificate, in all formats and from all entries."""
+        return {file for file, key in self.certificate_keys_by_file.items() if key == self.certificate_key}
+
+    def list_displaced_files(self, previous: Iterable[Path], served: Iterable[Path]) -> list[Path]:
+        """Return the previous files whose certificates are in none of the served files."""
+        keys = self.certificate_keys_by_file
+        served_certificates = {keys.get(file, file) for file in served}
+        return sorted({file for file in previous if keys.get(file, file) not in served_certificates})
+
+
+async def choose_enrolled_entry(config: AgentConfig, enrollment: HostEnrollment) -> EnrolledEntry:
+    """Return the entry under which the host already has the certificate, or else a new entry.
+
+    If a renamed certificate keeps the files of that name, the new entry has the ID with the owner. Raises Conflict if
+    those files are taken too.
+    """
+    enrolled = Certificate(
+        owner=enrollment.owner,
+        uid=enrollment.uid,
+        issuer=enrollment.entry["issuer"],
+        domain=enrollment.entry["domain"],
+        name=enrollment.entry.get("name", ""),
+    )
+    listed = {certificate.key: certificate for certificate in (enrolled, *(enrollment.readable_certificates or ()))}
+    record = (await open_state_file(config.common, read_only=True)).entries
+    matched = match_server_certificates(config, record, listed.values())
+    local_identities = [*config.certificates_by_identity, *record]
+    keys = {identity: matched[identity].key for identity in local_identities if identity in matched}
+    name = get_entry_file_stem(enrollment.entry)
+    full_id = f"{enrollment.owner}/{name}"
+    candidates = [identity for identity, key in keys.items() if key == enrolled.key]
+    candidates += [identity for identity in (name, full_id) if identity not in keys]
+    if not candidates:
+        raise Conflict(
+            f"on this host, the files named '{name}' and '{full_id}' belong to the renamed certificates {keys[name]} "
+            f"and {keys[full_id]}: give {full_id} another name, and run a new install command"
+        )
+    keys[candidates[0]] = enrolled.key
+    keys_by_file: dict[Path, str] = {}
+    if config.common.certificate_dir:
+        for identity, key in keys.items():
+            keys_by_file |= dict.fromkeys(get_certificate_paths(config.common, identity).list_public_paths(), key)
+    return EnrolledEntry(identity=candidates[0], certificate_key=enrolled.key, certificate_keys_by_file=keys_by_file)

@@ -1,0 +1,1 @@
+"""The rules that find problems, by subject. `registry.py` lists and runs the rules."""
