@@ -3,7 +3,7 @@
 Editing, flushing, loading and repairing a rollback are all the same step, under the lock of one record:
 
 1. Read the record.
-2. Where an entry differs from the copy, choose the valid version (`_choose_version`), and publish it.
+2. Where an entry differs from the copy, choose the valid version (version_choice.py), and publish it.
 3. Apply the caller's change, if there is one.
 4. If the result differs from the record, note the write in the access change log. That fails on a former leader, and
    tells the next leader which records to read first.
@@ -53,6 +53,7 @@ from acme_manager.server.services.collections.stored import (
     log_unreadable_record,
 )
 from acme_manager.server.services.collections.unknown_fields import is_same_json
+from acme_manager.server.services.collections.version_choice import Choice, Content, Situation, choose_version
 from acme_manager.server.services.state.access_changes import AccessChangeLog, PreviousChanges
 from acme_manager.server.services.state.state import ClusterState
 from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
@@ -254,7 +255,7 @@ class Synchronizer(Generic[T]):
 
         # Nothing waits from here to the write, so no deferred change can come in between.
         self._require_term(term)
-        valid = {key: self._choose_version(record, key, is_rolled_back=is_rolled_back) for key in sorted(keys)}
+        valid = {key: self._resolve_entry(record, key, is_rolled_back=is_rolled_back) for key in sorted(keys)}
         for key, encoded in valid.items():
             self._replica.publish(key, encoded)
         valid |= {key: self._replica.get(key) for key in sorted(unreadable) if self._has_copy(key)}
@@ -316,49 +317,66 @@ class Synchronizer(Generic[T]):
                 await self._stored.destroy_replaced_secrets(record)
                 self._unsettled.pop(record.name, None)
 
-    def _choose_version(self, record: Record, key: str, *, is_rolled_back: bool) -> bytes | None:
-        """Return the valid version of an entry. Storage wins unless there is a reason why the copy is ahead."""
+    def _resolve_entry(self, record: Record, key: str, *, is_rolled_back: bool) -> bytes | None:
+        """Return the valid version of an entry, and note what the review of a restore has to list."""
         declaration = self._declaration
         stored = record.entries.get(key)
         copy = self._replica.get(key)
-        if is_same_json(stored, copy) and self._replica.is_current(key):
+        is_current = self._replica.is_current(key)
+        if is_current and is_same_json(stored, copy):
             return stored
-        if declaration.holds_facts:
-            has_expired = declaration.is_expired(
-                declaration.decode(key, copy), self._deps.clock.certainly_passed_time()
-            )
-            return stored if has_expired else declaration.merge_encoded(key, stored, copy)
-        if self.awaits_move:
-            return copy
-        unsaved = self._unsaved.get(key)
-        if unsaved and (unsaved.term == self._cluster.leader_term() or is_same_json(unsaved.replaced, stored)):
-            return copy
-        if is_rolled_back:
-            return self._choose_after_rollback(key, stored, copy)
-        if declaration.writes is Writes.IMMEDIATE:
-            return stored
-        # The previous leader may have shared a change without storing it.
-        if stored is None:
-            return None if self._may_have_been_deleted(record, key) else copy
-        return declaration.merge_encoded(key, stored, copy) if declaration.merge else stored
+        is_complete = self._deps.state.loaded.is_set() and self.status == LoadStatus.COMPLETE
+        choice = choose_version(
+            self._classify_content(key, copy),
+            self._classify_situation(record, key, is_rolled_back=is_rolled_back),
+            declaration.kind.on_restore,
+            is_copy_reliable=is_current and (copy is not None or is_complete),
+        )
+        match choice:
+            case Choice.STORED:
+                return stored
+            case Choice.REVIEWED:
+                self._note_difference(key, stored, copy)
+                return stored
+            case Choice.COPY:
+                return copy
+            case Choice.MERGED:
+                return declaration.merge_encoded(key, stored, copy) if declaration.merge else stored
 
-    def _choose_after_rollback(self, key: str, stored: bytes | None, copy: bytes | None) -> bytes | None:
-        """Apply the restore rule (`OnRestore`) to an entry, and note what the review has to list."""
+    def _classify_content(self, key: str, copy: bytes | None) -> Content:
         declaration = self._declaration
-        rule = declaration.kind.on_restore
-        is_complete = self.status == LoadStatus.COMPLETE and self._deps.state.loaded.is_set()
-        if rule is OnRestore.KEEP and self._replica.is_current(key) and (copy is not None or is_complete):
-            return copy
-        if rule in {OnRestore.KEEP, OnRestore.REVIEW}:
-            entry = declaration.decode(key, stored or copy)
-            label = key if entry is None else declaration.label(key, entry)
-            if stored is None:
-                self.differences[key] = Difference(declaration.title, label, "lost")
-            else:
-                self.differences[key] = Difference(declaration.title, label, "back" if copy is None else "reverted")
-        elif declaration.writes is Writes.PERIODIC:  # a rollback doesn't undo what was observed
-            return declaration.merge_encoded(key, stored, copy)
-        return stored
+        if declaration.holds_facts:
+            now = self._deps.clock.certainly_passed_time()
+            return Content.EXPIRED_FACT if declaration.is_expired(declaration.decode(key, copy), now) else Content.FACT
+        if declaration.writes is Writes.PERIODIC:
+            return Content.OBSERVATION
+        return Content.DECISION if declaration.writes is Writes.IMMEDIATE else Content.PUBLISHED_DECISION
+
+    def _classify_situation(self, record: Record, key: str, *, is_rolled_back: bool) -> Situation:
+        stored = record.entries.get(key)
+        if self.awaits_move or self._has_valid_unsaved_change(key, stored):
+            return Situation.UNSAVED
+        if is_rolled_back:
+            return Situation.ROLLED_BACK
+        if stored is None:
+            return Situation.DELETED if self._may_have_been_deleted(record, key) else Situation.NEVER_STORED
+        return Situation.DIVERGED
+
+    def _has_valid_unsaved_change(self, key: str, stored: bytes | None) -> bool:
+        """Return whether an entry has an unsaved change that no other leader has superseded."""
+        unsaved = self._unsaved.get(key)
+        if unsaved is None:
+            return False
+        return unsaved.term == self._cluster.leader_term() or is_same_json(unsaved.replaced, stored)
+
+    def _note_difference(self, key: str, stored: bytes | None, copy: bytes | None) -> None:
+        declaration = self._declaration
+        entry = declaration.decode(key, stored or copy)
+        label = key if entry is None else declaration.label(key, entry)
+        if stored is None:
+            self.differences[key] = Difference(declaration.title, label, "lost")
+        else:
+            self.differences[key] = Difference(declaration.title, label, "back" if copy is None else "reverted")
 
     def _may_have_been_deleted(self, record: Record, key: str) -> bool:
         """Return whether an entry that only the copy has may be a deleted entry, rather than an unsaved entry."""
