@@ -27,7 +27,8 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.jws import compute_jwk_thumbprint
 from acme_manager.server.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.server.acme_server.records import AcmeAccount, AcmeAccountStatus
-from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -69,7 +70,7 @@ PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
         _is_pending_account_expired,
     ),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -88,9 +89,10 @@ class PendingAccounts:
         """Return the pending or denied account with this ID, if there is one."""
         return self._accounts.table.get(account_id)
 
-    def remove(self, account_id: str) -> None:
-        """Remove an account. Raises NotLeader, NoQuorum."""
-        self._accounts.remove(account_id)
+    async def remove(self, account_id: str) -> None:
+        """Remove an account. Raises Unavailable."""
+        async with write_batch() as batch:
+            batch.remove(self._accounts, account_id)
 
     def require_account(self, account_id: str) -> PendingAccount:
         """Return the pending or denied account with this ID. Raises NotFound."""
@@ -106,33 +108,35 @@ class PendingAccounts:
         """Return the accounts that are waiting for approval, newest first."""
         return [account for account in self._list_newest_first() if not account.refused_at]
 
-    def add_account(self, account: PendingAccount) -> None:
-        """Add an account, evicting another if the list is full. Raises RateLimited, NotLeader, NoQuorum."""
+    async def add_account(self, account: PendingAccount) -> None:
+        """Add an account, evicting another if the list is full. Raises RateLimited, Unavailable."""
         accounts = self._list_newest_first()
-        if len(accounts) >= _MAX_PENDING_ACCOUNTS:
-            denied = [candidate for candidate in accounts if candidate.refused_at]
-            if denied:
-                evicted = min(denied, key=lambda candidate: candidate.refused_at)
-            else:
-                evicted = choose_account_to_evict(accounts, account)
-            if 0 <= account.created_at - evicted.created_at < _MIN_PENDING_MILLISECONDS:
-                raise RateLimited(
-                    "too many ACME clients are waiting for an administrator's approval: try again in a minute", 60.0
-                )
-            self.remove(evicted.id)
-        self._accounts.put(account.id, account)
+        async with write_batch() as batch:
+            if len(accounts) >= _MAX_PENDING_ACCOUNTS:
+                denied = [candidate for candidate in accounts if candidate.refused_at]
+                if denied:
+                    evicted = min(denied, key=lambda candidate: candidate.refused_at)
+                else:
+                    evicted = choose_account_to_evict(accounts, account)
+                if 0 <= account.created_at - evicted.created_at < _MIN_PENDING_MILLISECONDS:
+                    raise RateLimited(
+                        "too many ACME clients are waiting for an administrator's approval: try again in a minute", 60.0
+                    )
+                batch.remove(self._accounts, evicted.id)
+            batch.put(self._accounts, account.id, account)
 
-    def deny_account(self, account_id: str) -> PendingAccount:
-        """Mark a pending account as denied, and return it. Raises NotFound, NotLeader, NoQuorum."""
+    async def deny_account(self, account_id: str) -> None:
+        """Mark a pending account as denied. Raises NotFound, Unavailable."""
         denied = replace(self.require_account(account_id), refused_at=to_unix_milliseconds(self._clock.now()))
-        self._accounts.put(account_id, denied)
-        return denied
+        async with write_batch() as batch:
+            batch.put(self._accounts, account_id, denied)
 
-    def remove_awaiting_approval(self) -> int:
-        """Remove the accounts that are waiting for approval, and return their number. Raises NotLeader, NoQuorum."""
+    async def remove_awaiting_approval(self) -> int:
+        """Remove the accounts that are waiting for approval, and return their number. Raises Unavailable."""
         waiting = self.list_awaiting_approval()
-        for account in waiting:
-            self.remove(account.id)
+        async with write_batch() as batch:
+            for account in waiting:
+                batch.remove(self._accounts, account.id)
         return len(waiting)
 
     def _list_newest_first(self) -> list[PendingAccount]:

@@ -292,7 +292,7 @@ async def refuse_account() -> Response:
     The client's requests are refused for 30 days. You can still approve the client during that time.
     """
     params = await read_json_body(RefusalParams)
-    deny_pending_account(params.account, params.reason)
+    await deny_pending_account(params.account, params.reason)
     return Response(b"", 204)
 
 
@@ -304,7 +304,7 @@ async def clear_pending_accounts() -> Response:
 
     The clients can register again.
     """
-    remove_all_pending_accounts()
+    await remove_all_pending_accounts()
     return Response(b"", 204)
 
 
@@ -343,19 +343,21 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
         await AcmeAccountActions(acme).approve_account(account_id, token, origin.with_parent(f"token {token.id}"))
 
 
-def deny_pending_account(account_id: str, reason: str) -> None:
-    """Deny a pending account, and audit the reason. Raises InvalidRequest, NotFound, NotLeader, NoQuorum."""
+async def deny_pending_account(account_id: str, reason: str) -> None:
+    """Deny a pending account, and audit the reason. Raises InvalidRequest, NotFound, Unavailable."""
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=account_id))
     reason = parse_decision_reason(reason)
-    denied_account = current_acme_server().accounts.pending.deny_account(account_id)
+    pending = current_acme_server().accounts.pending
+    denied_account = pending.require_account(account_id)
     # The reason comes first, so that a long client name can't push it out of the entry.
     fields = {"reason": reason, "from": denied_account.source_description, "client": denied_account.client}
     request.set_audit_detail(describe_field_changes(None, fields))
+    await pending.deny_account(account_id)
 
 
-def remove_all_pending_accounts() -> None:
-    """Remove all pending accounts, and record their number for the audit log. Raises NotLeader, NoQuorum."""
+async def remove_all_pending_accounts() -> None:
+    """Remove all pending accounts, and record their number for the audit log. Raises Unavailable."""
     request = current_request()
-    removed_count = current_acme_server().accounts.pending.remove_awaiting_approval()
+    removed_count = await current_acme_server().accounts.pending.remove_awaiting_approval()
     request.set_audit_detail(f"{removed_count} pending clients removed")

@@ -11,6 +11,7 @@ from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
 from acme_manager.domain.cluster import formats
 from acme_manager.server.acme_server.problems import AcmeProblem
 from acme_manager.server.acme_server.records import LastKnownCaMetadata
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.wiring import Services
 
@@ -49,10 +50,11 @@ class CaMetadataSource:
             raise AcmeProblem("serverInternal", message, status=503, retry_after=60)
         return IssuerMetadata()
 
-    def forget_removed_issuers(self) -> None:
-        """Remove the metadata of issuers that have left the configuration. Raises NotLeader, NoQuorum."""
-        for issuer in self._last_known.table.keys() - self._services.settings.issuers.keys():
-            self._last_known.remove(issuer)
+    async def forget_removed_issuers(self) -> None:
+        """Remove the metadata of issuers that have left the configuration. Raises Unavailable."""
+        async with write_batch(is_best_effort=True) as batch:
+            for issuer in self._last_known.table.keys() - self._services.settings.issuers.keys():
+                batch.remove(self._last_known, issuer)
 
     async def _fetch_and_remember(self, issuer: str) -> IssuerMetadata | None:
         config = self._services.settings.issuers.get(issuer)
@@ -66,6 +68,7 @@ class CaMetadataSource:
                 ca_dir_url=config.ca_dir_url, caa_identities=metadata.caa_identities, profiles=metadata.profiles
             )
             if record != self._last_known.table.get(issuer):
-                with suppress(Unavailable):  # this node is losing the leadership
-                    self._last_known.put(issuer, record)
+                with suppress(Unavailable):  # the client gets the metadata in any case
+                    async with write_batch() as batch:
+                        batch.put(self._last_known, issuer, record)
         return metadata

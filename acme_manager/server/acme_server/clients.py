@@ -20,7 +20,7 @@ from acme_manager.server.acme_server.orders import AcmeOrderTable
 from acme_manager.server.acme_server.problems import AcmeProblem
 from acme_manager.server.acme_server.records import AcmeAccount, AcmeAccountStatus, LastKnownCaMetadata
 from acme_manager.server.acme_server.renewal_loops import RenewalLoopGuard
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -33,7 +33,7 @@ ACME_CA_METADATA = Declaration[LastKnownCaMetadata](
     sharing=ShareValues(CA_METADATA_PREFIX),
     retention=Retention("Until the issuer is removed"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 

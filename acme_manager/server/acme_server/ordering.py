@@ -92,6 +92,7 @@ from acme_manager.server.acme_server.records import (
     hash_csr_content,
 )
 from acme_manager.server.acme_server.renewal_loops import RenewalLoopGuard
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.preflight.dns import evaluate_caa_for_names
 from acme_manager.server.services.state.state import ClusterState
@@ -250,7 +251,7 @@ class AcmeOrderService:
             days=lifetime.days,
             acme_account=account.id,
         )
-        self._authorize_certificate(token, certificate)
+        await self._authorize_certificate(token, certificate)
         await self._run_preflight_checks(token, certificate, ca_metadata)
         earlier = await self.name_resolver.list_certificates_of_token(account, (name.value for name in names))
         order_limits.check_open_names(self.orders, token.username, len(names))
@@ -322,10 +323,13 @@ class AcmeOrderService:
                 "badCSR", "the CSR uses the key of an ACME account: create another key for the certificate"
             )
 
-    def _authorize_certificate(self, token: Token, certificate: Certificate) -> None:
+    async def _authorize_certificate(self, token: Token, certificate: Certificate) -> None:
         """Raise AcmeProblem if the account may not use the issuer, and NameNotAllowed for any other denial."""
         try:
-            self.services.certificates.authorization.authorize_certificate(token, certificate, request_approval=True)
+            async with sending_approval_requests():
+                self.services.certificates.authorization.authorize_certificate(
+                    token, certificate, request_approval=True
+                )
         except NameNotAllowed as error:
             if error.name == certificate.issuer:
                 raise AcmeProblem("unauthorized", str(error)) from error

@@ -78,7 +78,7 @@ class AcmeAccountActions:
             account_fields = msgspec.structs.asdict(account)
             address, forwarded_for = source
             pending = PendingAccount(**account_fields, address=address, forwarded_for=forwarded_for)
-            accounts.pending.add_account(pending)
+            await accounts.pending.add_account(pending)
             return pending, True
         if not binding:
             message = (
@@ -124,7 +124,7 @@ class AcmeAccountActions:
         bound_account = await self._create_bound_account(
             build_struct_from_attributes(AcmeAccount, pending.require_account(account_id)), token, origin
         )
-        pending.remove(account_id)
+        await pending.remove(account_id)
         return bound_account
 
     async def _create_bound_account(self, account: AcmeAccount, token: Token, origin: CredentialOrigin) -> AcmeAccount:

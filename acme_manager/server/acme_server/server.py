@@ -235,7 +235,7 @@ class AcmeServer:
         """
         self.orders.remove_expired_orders()
         await self.renewal_loops.remove_expired_counts()
-        self.ca_metadata.forget_removed_issuers()
+        await self.ca_metadata.forget_removed_issuers()
         await self.superseded_cleaner.delete_superseded_certificates()
         await self.superseded_cleaner.delete_lapsed_certificates()
         await self.accounts.clean_up_accounts()

@@ -132,7 +132,7 @@ async def _has_verified_host() -> bool:
     return False
 
 
-def change_checklist_steps_with_audit(names: Sequence[str], *, is_dismissed: bool) -> None:
+async def change_checklist_steps_with_audit(names: Sequence[str], *, is_dismissed: bool) -> None:
     """As the leader, dismiss steps or show them again. Raises InvalidRequest, Conflict."""
     if not names or not set(names) <= set(ChecklistStep):
         raise InvalidRequest(f"name one or more of the steps {', '.join(ChecklistStep)}", "steps")
@@ -140,4 +140,4 @@ def change_checklist_steps_with_audit(names: Sequence[str], *, is_dismissed: boo
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.CHECKLIST_STEP, name=", ".join(steps)))
     request.audit_detail = "dismissed" if is_dismissed else "restored"
-    current_services().dismissed_checklist_steps.update(steps, is_dismissed=is_dismissed)
+    await current_services().dismissed_checklist_steps.update(steps, is_dismissed=is_dismissed)

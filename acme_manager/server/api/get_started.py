@@ -44,5 +44,5 @@ async def change_checklist_steps() -> Response:
     Dismissing `backup` means "I back up another way", and also ends the alert that no backups are scheduled.
     """
     params = await read_json_body(ChecklistStepsParams, strict=True)
-    change_checklist_steps_with_audit(params.steps, is_dismissed=params.dismissed)
+    await change_checklist_steps_with_audit(params.steps, is_dismissed=params.dismissed)
     return json_response(await build_setup_checklist())

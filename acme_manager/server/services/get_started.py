@@ -9,7 +9,8 @@ from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -21,7 +22,7 @@ DISMISSED_STEPS = Declaration[bool](
     sharing=ShareValues("get-started/"),
     retention=Retention("Forever"),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -47,9 +48,10 @@ class DismissedChecklistSteps:
     def __contains__(self, step: ChecklistStep) -> bool:
         return bool(self._records.table.get(step))
 
-    def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
-        """Dismiss steps, or show them again. Raises Conflict, NotLeader, NoQuorum."""
+    async def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
+        """Dismiss steps, or show them again. Raises Conflict, Unavailable."""
         if self._ring.get_data_format() < formats.DISMISSED_CHECKLIST_STEPS:
             raise Conflict("the checklist can't be changed while some nodes run an older release: upgrade all nodes")
-        for step in steps:
-            self._records.put(step.value, is_dismissed)
+        async with write_batch() as batch:
+            for step in steps:
+                batch.put(self._records, step.value, is_dismissed)

@@ -9,7 +9,8 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -25,7 +26,7 @@ INSTALLATION_SIZE = Declaration[bool](
     sharing=ShareValues("installation-size/"),
     retention=Retention("Forever"),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.INSTALLATION_SIZE,
 )
 
@@ -60,5 +61,6 @@ class InstallationSize:
             while True:
                 with suppress(Unavailable):  # the next change or the next leader stores the class
                     if self.is_large != self._was_large and self._records.is_supported:
-                        self._records.put(_IS_LARGE_KEY, self.is_large)
+                        async with write_batch() as batch:
+                            batch.put(self._records, _IS_LARGE_KEY, self.is_large)
                 await changed.wait()

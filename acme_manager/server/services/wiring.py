@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 
 import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.build import AgentPackageRepository
-from acme_manager.common.errors import Conflict, OutcomeUnknown, Unavailable
 from acme_manager.common.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster, ClusterPort
@@ -42,7 +40,7 @@ from acme_manager.server.services.certificates.wiring import (
     build_storage_cleanup,
     schedule_interrupted_requests,
 )
-from acme_manager.server.services.collections.registry import ChangeCounts, CollectionRegistry
+from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.dane.wiring import make_tlsa_monitor
@@ -158,8 +156,6 @@ class Services:
     startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
-    count_shared_changes: Callable[[], ChangeCounts]  # at the start of a request
-    store_shared_changes: Callable[[ChangeCounts], Awaitable[None]]  # on the leader, before it acknowledges a request
     cluster: Cluster
     settings: Settings
     clock: Clock
@@ -220,17 +216,6 @@ def make_node_deps(
         jobs=JobRunner(ring.is_leader),
         tasks=tasks,
     )
-
-
-async def _store_shared_changes(deps: NodeDeps, since: ChangeCounts) -> None:
-    """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
-    try:
-        await deps.collections.flush_before_acknowledgement(since)
-    except (Unavailable, Conflict) as error:
-        raise OutcomeUnknown(
-            f"the request was carried out, but its result could not be stored, and may be lost: {error}. Check the "
-            "result before you send the request again"
-        ) from error
 
 
 def make_services(
@@ -449,8 +434,6 @@ def make_services(
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,
-        count_shared_changes=deps.collections.count_changes,
-        store_shared_changes=partial(_store_shared_changes, deps),
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,

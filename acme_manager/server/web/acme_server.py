@@ -70,7 +70,7 @@ async def show_deny_acme_client_form(viewer: Viewer, form: Form, error: BaseExce
 @show_deny_acme_client_form.on_submit("acme_account.refuse")
 async def submit_deny_acme_client(_viewer: Viewer, form: Form) -> Response:
     """Deny a pending client."""
-    deny_pending_account(form["account"], form["reason"])
+    await deny_pending_account(form["account"], form["reason"])
     return redirect_to("acme-clients", flash="client-refused")
 
 
@@ -84,7 +84,7 @@ async def show_clear_pending_acme_clients_form(viewer: Viewer, _form: Form, erro
 @show_clear_pending_acme_clients_form.on_submit("acme_account.clear")
 async def submit_clear_pending_acme_clients(_viewer: Viewer, _form: Form) -> Response:
     """Remove all pending clients from the list."""
-    remove_all_pending_accounts()
+    await remove_all_pending_accounts()
     return redirect_to("acme-clients", flash="clients-cleared")
 
 

@@ -19,6 +19,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
 from acme_manager.server.services.private_ca import revalidation
 from acme_manager.server.services.private_ca.offline_changes import (
@@ -320,7 +321,8 @@ async def test_certificate_that_was_renewed_before_its_hold_is_held_too(tmp_path
         await node.ca.read_published()
         await reviews.record_rollback([], [])
         revoked = RevokedSerials(node.api.harness.base)
-        revoked.record_serial(f"{leaf.serial_number:x}", CLIENT_ISSUER, leaf.not_valid_after_utc)
+        async with write_batch() as batch:
+            revoked.record_serial(batch, f"{leaf.serial_number:x}", CLIENT_ISSUER, leaf.not_valid_after_utc)
         await node.api.harness.certificates.renew(WORKER, "requested")
         await node.ca.records.add_revoked(leaf)
         await node.api.services.private_cas.reconcile()

@@ -46,6 +46,7 @@ from acme_manager.server.http_server.requests.query import describe_choices, par
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
@@ -130,7 +131,10 @@ async def request_approval() -> Response:
     certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
     current_request().set_audit_subject(certificate.id)
     try:
-        current_services().certificates.authorization.authorize_certificate(caller, certificate, request_approval=True)
+        async with sending_approval_requests():
+            current_services().certificates.authorization.authorize_certificate(
+                caller, certificate, request_approval=True
+            )
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending)
         approvals = current_services().access.approvals

@@ -558,28 +558,26 @@ async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Respons
     """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
     services = current_services()
     request = current_request()
-    change_counts = services.count_shared_changes()
 
-    async def store_changes(change: AuditedChange, status: int) -> None:
-        await services.store_shared_changes(change_counts)
+    async def store_audit_result(change: AuditedChange, status: int) -> None:
         needs_no_write = request.changes_only_memory and not change.may_have_had_effect
         if status < HTTPStatus.BAD_REQUEST and not (needs_no_write or request.is_open_to_anonymous):
             await change.store_result(status)
 
-    async def run_and_store_changes() -> Response:
+    async def run_and_audit() -> Response:
         change = begin_audited_change(services, request, current_app.view_functions.get(request.endpoint or ""))
         with acting_for(change):
             try:
                 response = await handler()
             except ApprovalPending as pending:  # tells the caller that an approval request was sent
                 request.audit_pending_approval(pending)
-                await store_changes(change, HTTPStatus.ACCEPTED.value)  # noqa: ASYNC120 a cancelled request has acknowledged nothing
+                await store_audit_result(change, HTTPStatus.ACCEPTED.value)  # noqa: ASYNC120 a cancelled request has acknowledged nothing
                 raise
-            await store_changes(change, response.status_code)
+            await store_audit_result(change, response.status_code)
         return response
 
     forwarder = cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION])
-    return await forwarder.run_on_leader(request, run_and_store_changes, services.access.freshness.is_ready_leader)
+    return await forwarder.run_on_leader(request, run_and_audit, services.access.freshness.is_ready_leader)
 
 
 async def serve_on_leader_or_locally(

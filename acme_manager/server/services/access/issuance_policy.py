@@ -71,7 +71,7 @@ class CertificateAuthorizer:
 
         The order is: token restrictions, restricted issuer, the team's issuers and names, its quota, protected names.
         `move_to` is the issuer that a bulk operation is to move the certificate to. With `request_approval`, an
-        approval request is sent if nothing else is missing; only the leader can do that.
+        enclosing `sending_approval_requests` block sends an approval request if nothing else is missing.
         """
         issuer = self.check_limits(caller, requested, move_to=move_to)
         if issuer:

@@ -49,6 +49,7 @@ from acme_manager.server.services.backup.restore_record import (
     RestoreReview,
     end_sessions_and_install_commands,
 )
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
 
@@ -163,11 +164,16 @@ class RestoreReviews:
             review = await self._reviews.reread(REVIEW_KEY) or RestoreReview(restored_at=self._deps.clock.now())
             listed_serials = heapq.nsmallest(MAX_LISTED_SERIALS, {*review.unknown_serials, *unknown_serials})
             await self._store(replace(review, unknown_serials=tuple(listed_serials)))
-            for certificate in certificates:
-                with unavailable_as_outcome_unknown():
-                    for hold_key in iter_hold_keys(certificate):
-                        self._holds.put(hold_key, sorted({certificate.key, *(self._holds.table.get(hold_key) or ())}))
-                await trio.lowlevel.checkpoint()
+            async with write_batch() as batch:
+                for certificate in certificates:
+                    with unavailable_as_outcome_unknown():
+                        for hold_key in iter_hold_keys(certificate):
+                            batch.put(
+                                self._holds,
+                                hold_key,
+                                sorted({certificate.key, *(self._holds.table.get(hold_key) or ())}),
+                            )
+                    await trio.lowlevel.checkpoint()
 
     async def _store(self, review: RestoreReview) -> None:
         await self._reviews.edit(REVIEW_KEY, lambda _earlier: review)
@@ -311,9 +317,10 @@ class RestoreReviews:
             if invited_ids:
                 await self._users.collection.edit_many(invited_ids, self._end_restored_access)
             await self._reviews.delete(REVIEW_KEY)
-            with unavailable_as_outcome_unknown():
-                async for hold_key in CooperativeIterator(tuple(self._holds.table.keys())):
-                    self._holds.remove(hold_key)
+            async with write_batch() as batch:
+                with unavailable_as_outcome_unknown():
+                    async for hold_key in CooperativeIterator(tuple(self._holds.table.keys())):
+                        batch.remove(self._holds, hold_key)
         return list(filter(None, map(self._deps.state.certificates.get, released)))
 
     def _end_restored_access(self, _uid: str, user: User | None) -> User | None:

@@ -22,7 +22,7 @@ USAGE_START = Declaration[int](
     sharing=ShareValues("usage-start/"),
     retention=Retention("Permanently"),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    writes=Writes.PERIODIC,
     first_format=formats.COLLECTIONS,
     merge=max,
     is_optional=True,
@@ -60,6 +60,7 @@ class UsageGap:
             end = max(end, self._node_started_at)
         if end != self._start.table.get(""):
             self._start.put("", end)
+            self._start.request_early_flush()
 
     async def flush(self) -> None:
         """Wait until the result of `record` is in storage. Raises the errors of storage."""

@@ -40,7 +40,7 @@ from acme_manager.server.services.backup.inventory import (
     read_inventory,
 )
 from acme_manager.server.services.collections.catalog import list_declarations
-from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.kept_entries import (
     MapEntries,
     copy_kept_entries,
@@ -110,7 +110,7 @@ HELD_NAMES = Declaration[list[str]](
     sharing=ShareValues("restore-hold/"),
     retention=Retention("Until the review of the restore is completed"),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 

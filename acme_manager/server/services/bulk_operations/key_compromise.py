@@ -28,6 +28,7 @@ from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.progress import BulkProgressTracker
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 # Without these limits, a token could use key replacements to get around its rate limit, or to slow down the leader.
@@ -111,9 +112,10 @@ class KeyCompromiseActions:
 
     async def _record_leaked_imported_keys(self, certificates: Sequence[Certificate]) -> None:
         """Refuse the compromised keys of imported certificates before the caller gets the response."""
-        with suppress(AcmeManagerError):  # the tracker's next run records the keys too
-            for certificate in certificates:
-                await self.leaked_keys.record_imported_key_if_leaked(certificate)
+        async with write_batch() as batch:
+            with suppress(AcmeManagerError):  # the tracker's next run records the keys too
+                for certificate in certificates:
+                    await self.leaked_keys.record_imported_key_if_leaked(batch, certificate)
 
     def _build_draft_operation(
         self, kind: BulkOperationKind, certificates: Sequence[Certificate], reason: RevocationReason, by: str

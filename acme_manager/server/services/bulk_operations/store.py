@@ -18,6 +18,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationState,
 )
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.runtime.bulk_operation_records import BULK_OPERATIONS, MAX_RETAINED_OPERATIONS
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
@@ -73,8 +74,10 @@ class BulkOperationStore:
             if may_be_stored:  # an operation must not run after its request has failed
                 # Adding 1 makes the aborted operation the newer version.
                 aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
-                with unavailable_as_outcome_unknown():
-                    self._collection.put(operation.id, aborted)
+                async with write_batch() as batch:
+                    with unavailable_as_outcome_unknown():
+                        batch.put(self._collection, operation.id, aborted)
+                    raise  # storage has just failed, so leave the write to the leader's retries
             raise
 
     async def edit(self, operation_id: str, change: Callable[[BulkOperation | None], BulkOperation]) -> BulkOperation:

@@ -9,7 +9,7 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.state.serials import REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 
@@ -34,7 +34,7 @@ COMPROMISED_KEYS = Declaration[int](
     sharing=ShareValues("leaked/"),
     retention=Retention("Forever"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
     merge=max,
 )
@@ -46,7 +46,7 @@ RETIRED_KEYS = Declaration[int](
     sharing=ShareValues("retired/"),
     retention=Retention("Until 90 days after the certificate expires", _is_expired),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
     merge=max,
 )
@@ -59,7 +59,7 @@ REVOKED_SERIALS = Declaration[int](
     sharing=ShareValues(REVOKED_PREFIX),
     retention=Retention("Until the certificate expires", _is_expired),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
     merge=max,
 )
@@ -71,7 +71,7 @@ REVOKED_CLIENT_SERIALS = Declaration[int](
     sharing=ShareValues(REVOKED_CLIENT_PREFIX),
     retention=Retention("Until the certificate expires", _is_expired),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
     merge=max,
 )

@@ -49,6 +49,7 @@ from acme_manager.server.services.certificate_store.revocation_facts import (
     REVOKED_SERIALS,
     RevocationNotStored,
 )
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 
@@ -106,21 +107,21 @@ class RevokedSerials(RevocationLookup):
         super().__init__(deps.ring)
         self._clock = deps.clock
         self._state = deps.state
-        self._collections = deps.collections
         self._serials = deps.collections.open(REVOKED_SERIALS)
         self._client_serials = deps.collections.open(REVOKED_CLIENT_SERIALS)
         self._compromised_keys = deps.collections.open(COMPROMISED_KEYS)
         self._retired_keys = deps.collections.open(RETIRED_KEYS)
 
     @asynccontextmanager
-    async def store_facts(self) -> AsyncIterator[None]:
+    async def store_facts(self) -> AsyncIterator[WriteBatch]:
         """Wait until storage has the facts that the block records. Raises RevocationNotStored."""
         try:
-            async with self._collections.store_changes():
-                yield
+            async with write_batch() as batch:
+                yield batch
         except (Unavailable, Conflict) as error:
+            reason = error.__cause__ or error
             raise RevocationNotStored(
-                f"the record of a revoked certificate or compromised key could not be stored: {error}. Try again "
+                f"the record of a revoked certificate or compromised key could not be stored: {reason}. Try again "
                 "once storage accepts the record"
             ) from error
 
@@ -135,17 +136,19 @@ class RevokedSerials(RevocationLookup):
         elif validity is not None and validity.end > self._clock.now():
             self._shared.put(entry_key, str(to_unix_milliseconds(validity.end)).encode())
 
-    def record_revocation(self, stored: StoredCertificate) -> None:
+    def record_revocation(self, batch: WriteBatch, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""
         cert_info = parse_leaf_certificate(stored.cert)
         serials = self._client_serials if stored.certificate.renewer is Renewer.CLIENT else self._serials
-        serials.put(f"{cert_info.serial}/{stored.certificate.actual_issuer}", to_unix_milliseconds(cert_info.not_after))
+        batch.put(
+            serials, f"{cert_info.serial}/{stored.certificate.actual_issuer}", to_unix_milliseconds(cert_info.not_after)
+        )
         authority = compute_ari_certificate_id(stored.cert).partition(".")[0]
         self._shared.put(f"{AUTHORITY_PREFIX}{cert_info.serial}/{stored.certificate.actual_issuer}", authority.encode())
 
-    def record_serial(self, serial: str, issuer: str, until: datetime) -> None:
+    def record_serial(self, batch: WriteBatch, serial: str, issuer: str, until: datetime) -> None:
         """Publish to all nodes that a CA's CRL lists a serial number."""
-        self._serials.put(f"{serial}/{issuer}", to_unix_milliseconds(until))
+        batch.put(self._serials, f"{serial}/{issuer}", to_unix_milliseconds(until))
 
     def get_key_status(self, key_hash: str, holder: Certificate | None = None) -> KeyStatus:
         """Return whether the key with this result of `hash_public_key` is compromised. No other code decides that.
@@ -194,13 +197,13 @@ class RevokedSerials(RevocationLookup):
         """Return True if at least one key is recorded as compromised."""
         return len(self._compromised_keys.table) > 0
 
-    def record_leaked_key(self, stored: StoredCertificate) -> None:
+    def record_leaked_key(self, batch: WriteBatch, stored: StoredCertificate) -> None:
         """Publish to all nodes that the private key of a certificate is compromised."""
-        self.record_leaked_key_hash(hash_public_key(extract_leaf_public_key(stored.cert)))
+        self.record_leaked_key_hash(batch, hash_public_key(extract_leaf_public_key(stored.cert)))
 
-    def record_leaked_key_hash(self, key_hash: str) -> None:
+    def record_leaked_key_hash(self, batch: WriteBatch, key_hash: str) -> None:
         """Publish to all nodes that the key with this result of `hash_public_key` is compromised."""
-        self._compromised_keys.put(key_hash, NEVER_EXPIRES)
+        batch.put(self._compromised_keys, key_hash, NEVER_EXPIRES)
 
     def record_leaked_version(self, certificate: Certificate, version: CertificateVersion) -> None:
         """Publish to all nodes that an unexpired version has a compromised key.
@@ -213,11 +216,11 @@ class RevokedSerials(RevocationLookup):
             expiry = str(to_unix_milliseconds(version.not_after)).encode()
             self._shared.put(f"{_LEAKED_VERSION_PREFIX}{version.serial}/{certificate.key}", expiry)
 
-    def retire_key(self, stored: StoredCertificate) -> None:
+    def retire_key(self, batch: WriteBatch, stored: StoredCertificate) -> None:
         """Publish to all nodes that agents should not reuse the key of a revoked certificate."""
         leaf = x509.load_pem_x509_certificate(stored.cert.encode())
         until = to_unix_milliseconds(leaf.not_valid_after_utc + _RETIRED_KEY_RETENTION_AFTER_EXPIRY)
-        self._retired_keys.put(hash_public_key(encode_public_key_info(leaf)), until)
+        batch.put(self._retired_keys, hash_public_key(encode_public_key_info(leaf)), until)
 
     def reject_retired_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR with a key that `retire_key` has recorded."""

@@ -58,6 +58,7 @@ from acme_manager.domain.request_bodies import RenewParams, RevocationReason, pa
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind
 from acme_manager.server.issuance.manual import MANUAL_ORDER_MESSAGE
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificates.reading import CertificateReader
@@ -131,7 +132,8 @@ class CertificateService(CertificateReader):
         self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]
     ) -> CertificateJobSpec[T]:
         await self.wait_until_current(id)
-        return build_work()
+        async with sending_approval_requests():
+            return build_work()
 
     async def wait_until_current(self, id: CertificateId) -> None:
         """As the leader, wait until the shared map has every acknowledged change of a certificate.
@@ -616,16 +618,17 @@ class CertificateService(CertificateReader):
                 else nullcontext()
             )
             reserved = self.authorization.reserve_quota(requested) if caller else nullcontext()
-            with reserved, counted:
-                return await self._issuing.issue(
-                    requested,
-                    job,
-                    previous=previous,
-                    revoke=revoke,
-                    reason=reason,
-                    applied_operation_ids=applied_operation_ids,
-                    accepted_flaws=accepted_flaws,
-                )
+            with reserved:
+                async with counted:
+                    return await self._issuing.issue(
+                        requested,
+                        job,
+                        previous=previous,
+                        revoke=revoke,
+                        reason=reason,
+                        applied_operation_ids=applied_operation_ids,
+                        accepted_flaws=accepted_flaws,
+                    )
 
         open_order = find_matching_open_order()
         return CertificateJobSpec(

@@ -31,7 +31,8 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.revocation.revocation import RevocationService
@@ -72,7 +73,7 @@ IDENTITY_REPORTS = Declaration[IdentityReport](
     sharing=ShareValues("identity-scan/"),
     retention=Retention("Until the next scan"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -87,10 +88,11 @@ class IdentityReports:
         """Return the latest report; an empty one before the first scan has ended."""
         return self._entries.table.get(_REPORT_KEY) or IdentityReport()
 
-    def publish(self, report: IdentityReport) -> None:
-        """Replace the report if it differs. Raises NotLeader, NoQuorum."""
+    async def publish(self, report: IdentityReport) -> None:
+        """Replace the report if it differs. Raises Unavailable."""
         if report != self.latest():
-            self._entries.put(_REPORT_KEY, report)
+            async with write_batch() as batch:
+                batch.put(self._entries, _REPORT_KEY, report)
 
 
 @attrs.define(kw_only=True)
@@ -125,7 +127,7 @@ class IdentityScan:
         issuers = frozenset(filter(self.deps.issuers.is_private_ca, self.deps.issuers.names()))
         clean_issuers = reports.latest().clean_issuers
         if issuers <= clean_issuers:
-            reports.publish(IdentityReport(clean_issuers=clean_issuers))
+            await reports.publish(IdentityReport(clean_issuers=clean_issuers))
             return {}
         if self._progress is None or self._progress.issuers != issuers:
             self._progress = await self._plan_scan(issuers)
@@ -135,7 +137,7 @@ class IdentityScan:
         if not progress.findings and self.deps.ring.get_data_format() >= formats.VALIDATED_IDENTITIES:
             clean_issuers |= issuers
         listed_findings = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
-        reports.publish(
+        await reports.publish(
             IdentityReport(total=len(progress.findings), findings=listed_findings, clean_issuers=clean_issuers)
         )
         return {"findings": len(progress.findings)}

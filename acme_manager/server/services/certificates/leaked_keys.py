@@ -18,6 +18,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -50,8 +51,9 @@ class LeakedKeyTracker:
             async for certificate in self.deps.state.certificates.iter_records_cooperatively()
             if certificate.has_supplied_key
         ]
-        async for certificate in CooperativeIterator(with_supplied_keys):
-            await self.record_imported_key_if_leaked(certificate)
+        async with write_batch(is_best_effort=True) as batch:  # a failed write must not delay the alerts
+            async for certificate in CooperativeIterator(with_supplied_keys):
+                await self.record_imported_key_if_leaked(batch, certificate)
         if not self.revoked.has_any_leaked_key():
             return {}
         current_hashes: dict[str, str] = {}
@@ -63,7 +65,7 @@ class LeakedKeyTracker:
         self._key_hashes = current_hashes
         return {"certificates checked": len(with_supplied_keys)}
 
-    async def record_imported_key_if_leaked(self, certificate: Certificate) -> None:
+    async def record_imported_key_if_leaked(self, batch: WriteBatch, certificate: Certificate) -> None:
         """Refuse an imported key that an operation calls compromised. Revocation records all other keys."""
         if not certificate.imported:
             return
@@ -71,7 +73,7 @@ class LeakedKeyTracker:
             return
         key_hash = await self._find_key_hash(certificate)
         if key_hash and self.revoked.get_key_status(key_hash) is not KeyStatus.COMPROMISED:
-            self.revoked.record_leaked_key_hash(key_hash)
+            self.revoked.record_leaked_key_hash(batch, key_hash)
 
     async def _find_key_hash(self, certificate: Certificate) -> str:
         """Return the hash of the public key, or an empty string if the certificate is replaced or unreadable."""

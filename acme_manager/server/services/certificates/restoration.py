@@ -28,6 +28,7 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificate_store.archive import ArchivedCertificate
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
@@ -114,7 +115,8 @@ class RestorationService:
             )
         authorization = self.certificates.authorization
         if stored is None:
-            authorization.authorize_certificate(caller, restored, request_approval=True)
+            async with sending_approval_requests():
+                authorization.authorize_certificate(caller, restored, request_approval=True)
         move = PendingMove(source=original.key, target=restored.key, deletion_id=archived.deletion_id)
         with authorization.reserve_quota(restored) if stored is None else nullcontext():
             async with self.pending_moves.record(move):

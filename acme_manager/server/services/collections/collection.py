@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Generic, TypeVar
 
 import trio
 
-from acme_manager.common.errors import Conflict, StateNotCurrent, Unavailable
+from acme_manager.common.errors import Conflict, OutcomeUnknown, StateNotCurrent, Unavailable
+from acme_manager.common.util.coalesced_call import CoalescedCall
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.server.services.collections.damage import list_damaged_paths
 from acme_manager.server.services.collections.declaration import Declaration, Writes
@@ -29,15 +31,21 @@ class Collection(Generic[T]):
     """
 
     def __init__(
-        self, declaration: Declaration[T], stored: StoredCollection[T], replica: Replica[T], deps: CollectionDeps
+        self,
+        declaration: Declaration[T],
+        stored: StoredCollection[T],
+        replica: Replica[T],
+        deps: CollectionDeps,
+        store_unsaved: Callable[[Collection[T]], Awaitable[None]],
     ) -> None:
         self.declaration = declaration
         self.stored = stored
         self.synchronizer = Synchronizer(declaration, stored, replica, deps)
-        self.deferred_change_count = 0
+        self.needs_retry = False
         self.needs_early_flush = False
         self._replica = replica
         self._deps = deps
+        self._store_unsaved = CoalescedCall(partial(store_unsaved, self))
         self._refresh_lock = trio.Lock()
         self._local_status: LoadStatus | None = None  # of this node's own read of storage
         self._unreadable_at_preload: set[str] = set()  # paths
@@ -173,22 +181,63 @@ class Collection(Generic[T]):
         return await self.edit(key, lambda entry: entry)
 
     def put(self, key: str, entry: T) -> None:
-        """Publish an entry now, and store it when the declaration's `writes` says."""
-        self.stored.validate_key(key)
-        self._defer(key, self._replica.prepare(key, self._encode(key, entry, self._replica.get(key))))
+        """Publish an observation, which the next periodic write stores."""
+        self._require_periodic_writes()
+        self.publish_unsaved(key, entry)
 
     def remove(self, key: str) -> None:
-        """Remove an entry from all nodes now, and from storage when the declaration's `writes` says."""
-        self._check_deletion(key, self._replica.get(key))
-        self._defer(key, None)
+        """Remove an observation from all nodes now, and from storage with the next periodic write."""
+        self._require_periodic_writes()
+        self.publish_unsaved(key, None)
+
+    def publish_unsaved(self, key: str, entry: T | None) -> None:
+        """Publish an entry or (None) its removal ahead of storage. Services use `put` or `write_batch` instead."""
+        if not self.declaration.may_be_ahead_of_storage:
+            raise ValueError(f"{self.declaration.title} can only be changed with `edit`")
+        previous = self._replica.get(key)
+        if entry is None:
+            self._check_deletion(key, previous)
+            encoded = None
+        else:
+            self.stored.validate_key(key)
+            encoded = self._replica.prepare(key, self._encode(key, entry, previous))
+        self._replica.publish(key, encoded)
+        # The previous leader may have shared the same fact without storing it.
+        may_be_unsaved = self.declaration.holds_facts and self.synchronizer.needs_comparison
+        if may_be_unsaved or self.declaration.differs_significantly(key, previous, encoded):
+            self.synchronizer.mark_unsaved(key, previous)
+
+    async def wait_until_stored(self, keys: Iterable[str]) -> None:
+        """Store the published changes of some entries, together with concurrent callers. Raises OutcomeUnknown."""
+        if not any(map(self.synchronizer.may_be_unsaved, keys)):
+            return
+        try:
+            await self._store_unsaved()
+        except (Unavailable, Conflict) as error:
+            raise OutcomeUnknown(
+                f"the change was made, but could not be stored, and may be lost: {error}. Check the result before you "
+                "try again"
+            ) from error
+
+    def request_retry(self) -> None:
+        """Have the leader store the changes of a failed or cancelled batch."""
+        self.needs_retry = True
+        self._deps.retry_requested.notify()
+
+    async def retry_failed_writes(self) -> None:
+        """Store the changes of failed batches, and settle the writes whose outcome is unknown."""
+        if self.needs_retry:
+            self.needs_retry = False
+            await self._store_unsaved()
+        await self.synchronizer.settle()
 
     def request_early_flush(self) -> None:
-        """Have periodic writes stored within seconds, so that a crash doesn't lose a change of state."""
+        """Have the unsaved changes stored within seconds, so that a crash doesn't lose a change of state."""
         self.needs_early_flush = True
         self._deps.early_flush_requested.notify()
 
     async def flush(self) -> None:
-        """Store the changes of `put` and `remove` now."""
+        """Store the unsaved changes now."""
         self.needs_early_flush = False
         await self.synchronizer.flush()
 
@@ -228,10 +277,10 @@ class Collection(Generic[T]):
         expired = [key async for key in keys if declaration.is_expired(entries.get(key), now)]
         if self.is_supported:
             await self.edit_many(expired, lambda _key, entry: None if declaration.is_expired(entry, now) else entry)
-        elif declaration.writes is not Writes.IMMEDIATE:
+        elif declaration.may_be_ahead_of_storage:
             async for key in CooperativeIterator(expired):
                 if declaration.is_expired(self.table.get(key), now):
-                    self.remove(key)
+                    self.publish_unsaved(key, None)
 
     @property
     def _status(self) -> bytes | None:
@@ -246,18 +295,9 @@ class Collection(Generic[T]):
             return fact
         return remembered if fact is None else declaration.merge(fact, remembered)
 
-    def _defer(self, key: str, encoded: bytes | None) -> None:
-        if self.declaration.writes is Writes.IMMEDIATE:
-            raise ValueError(f"{self.declaration.title} can only be changed with `edit`")
-        previous = self._replica.get(key)
-        self._replica.publish(key, encoded)
-        # The previous leader may have shared the same fact without storing it.
-        may_be_unsaved = self.declaration.holds_facts and self.synchronizer.needs_comparison
-        if may_be_unsaved or self.declaration.differs_significantly(key, previous, encoded):
-            self.synchronizer.mark_unsaved(key, previous)
-        if self.declaration.writes is Writes.DEFERRED:
-            self.deferred_change_count += 1
-            self._deps.flush_requested.notify()
+    def _require_periodic_writes(self) -> None:
+        if self.declaration.writes is not Writes.PERIODIC:
+            raise ValueError(f"{self.declaration.title} are not observations: use `edit` or `write_batch`")
 
     def _encode(self, key: str, entry: T, previous: bytes | None) -> bytes:
         declaration = self.declaration

@@ -38,11 +38,10 @@ class ShareRevisions:
 
 
 class Writes(enum.Enum):
-    """When the changes of `Collection.put` and `remove` reach storage. `edit` always stores first."""
+    """How the changes of a kind reach storage."""
 
-    IMMEDIATE = "only `edit` is allowed"
-    DEFERRED = "within a second, and before a request is acknowledged"
-    PERIODIC = "twice a minute and at shutdown; for observations, which no request waits for"
+    AWAITED = "decisions and facts: the writer waits for storage, in `Collection.edit` or `write_batch`"
+    PERIODIC = "observations: `Collection.put` doesn't wait, and the leader saves twice a minute and at shutdown"
 
 
 @attrs.frozen
@@ -76,9 +75,11 @@ class Declaration(Generic[T]):
     retention: Retention[T]
     references: References[T] | NotIndexed | None = None
     """The objects on which an entry depends, for previews. A test fails for a kind that leaves this out."""
-    writes: Writes = Writes.IMMEDIATE
+    writes: Writes = Writes.AWAITED
+    allows_batches: bool = False
+    """Whether `write_batch` may publish awaited changes before storage has them. `edit` always stores first."""
     first_format: int = formats.FIRST
-    """Below this format nothing is stored: `edit` is refused, and deferred changes wait in the shared map."""
+    """Below this format nothing is stored: `edit` is refused, and other changes wait in the shared map."""
     label: Callable[[str, T], str] = lambda key, _entry: key
     """Names an entry in the review of a restore."""
     list_parts: Callable[[T], Iterable[tuple[str, str, object]]] | None = None
@@ -100,8 +101,8 @@ class Declaration(Generic[T]):
             raise ValueError(f"{self.title}: secrets must not enter the shared map")
         if isinstance(self.references, Mapping) and self.sharing is None:
             raise ValueError(f"{self.title}: only the references of shared entries can be indexed")
-        if self.writes is not Writes.IMMEDIATE and not shares_values:
-            raise ValueError(f"{self.title}: deferred writes need ShareValues")
+        if self.may_be_ahead_of_storage and not shares_values:
+            raise ValueError(f"{self.title}: batches and periodic writes need ShareValues")
         if self.kind.on_restore is OnRestore.KEEP and self.sharing is None:
             raise ValueError(f"{self.title}: only shared entries can be written again after a rollback")
         if (self.holds_facts or self.writes is Writes.PERIODIC) and self.merge is None:
@@ -113,6 +114,11 @@ class Declaration(Generic[T]):
     def holds_facts(self) -> bool:
         """Whether entries stay true, so that only their expiry removes them."""
         return self.kind.on_restore is OnRestore.MERGE
+
+    @property
+    def may_be_ahead_of_storage(self) -> bool:
+        """Whether the nodes can have a change that storage lacks."""
+        return self.allows_batches or self.writes is Writes.PERIODIC
 
     @property
     def is_replaceable(self) -> bool:

@@ -106,7 +106,7 @@ class KeptEntries:
         if self._is_in_use:
             await self._deps.change_log.replace_restored_values()
 
-    async def save_before_acknowledgement(self, declaration: Declaration[Any]) -> None:
+    async def save_changes_of(self, declaration: Declaration[Any]) -> None:
         """Store the changes of a kind if its collection can't do that yet."""
         if not get_kept_prefix(declaration):
             return

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,11 +12,10 @@ import trio
 
 from acme_manager.common.errors import AcmeManagerError, Conflict, StaleVersion, StorageDenied, Unavailable
 from acme_manager.common.ports.storage import Storage
-from acme_manager.common.util.coalesced_call import CoalescedCall
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES
 from acme_manager.server.services.collections.collection import Collection
-from acme_manager.server.services.collections.declaration import Codec, Declaration, ShareRevisions, ShareValues, Writes
+from acme_manager.server.services.collections.declaration import Codec, Declaration, ShareRevisions, ShareValues
 from acme_manager.server.services.collections.kept_entries import KeptEntries, get_kept_prefix
 from acme_manager.server.services.collections.replicas import Replica, RevisionReplica, ValueReplica
 from acme_manager.server.services.collections.stored import StoredCollection
@@ -34,8 +33,6 @@ _RETRY_SECONDS = 1.0
 _EARLY_FLUSH_INTERVAL_SECONDS = 2.0
 _REFRESH_INTERVAL_SECONDS = 600.0  # finds secrets that were changed directly in storage
 
-ChangeCounts = Mapping[Collection[Any], int]
-
 
 class CollectionRegistry:
     """All collections of a node. Enter `subscribed` before use. Methods that wait raise Unavailable and Conflict."""
@@ -49,9 +46,6 @@ class CollectionRegistry:
         self._active_subscriptions: ExitStack | None = None
         self._kept_entries = KeptEntries(storage, certificate_prefix, deps)
         self._revision_announced = WakeupEvent()
-        self._flushed_counts: dict[Collection[Any], int] = {}
-        self._failed_counts: dict[Collection[Any], int] = {}  # at the last flush that had a lasting error
-        self._flushes: dict[Collection[Any], CoalescedCall[None]] = {}
         self.references = ReferenceIndex()
         self.references.add_source(ReferenceSource("Certificates", deps.state.certificates), CERTIFICATE_REFERENCES)
         self.references.add_source(ReferenceSource("Tokens", deps.state.tokens), TOKEN_REFERENCES)
@@ -64,14 +58,13 @@ class CollectionRegistry:
         if declaration not in self._collections:
             stored = StoredCollection(declaration, self._storage, self._prefix)
             replica = self._make_replica(declaration, table)
-            collection = Collection(declaration, stored, replica, self._deps)
+            collection = Collection(declaration, stored, replica, self._deps, self._store_unsaved)
             self._collections[declaration] = collection
             if isinstance(declaration.references, Mapping):
                 source = ReferenceSource(
                     declaration.title, collection.table, declaration.label, lambda: collection.is_complete
                 )
                 self.references.add_source(source, declaration.references)
-            self._flushes[collection] = CoalescedCall(partial(self._flush_deferred, collection))
             kept_prefix = get_kept_prefix(declaration)
             if kept_prefix:
                 self._kept_entries.collections[kept_prefix] = self._collections[declaration]
@@ -110,7 +103,7 @@ class CollectionRegistry:
             logged_records = synchronizer.begin_term(previous)
             declaration = collection.declaration
             may_lack_decisions = previous.is_full and (
-                declaration.writes is Writes.IMMEDIATE or declaration.holds_facts
+                not declaration.may_be_ahead_of_storage or declaration.holds_facts
             )
             with self._tolerate_denial(collection):
                 if not _is_shared(collection):
@@ -126,12 +119,12 @@ class CollectionRegistry:
     async def reconcile(self, *, after_rollback: bool, pace: Pace | None = None) -> Sequence[Difference]:
         """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
 
-        Collections with deferred writes can be very large, so they are read only after a rollback or damage.
+        Kinds with batches or periodic writes can be very large, so they are read only after a rollback or damage.
         `pace` applies to large collections.
         """
 
         async def reconcile(collection: Collection[Any]) -> None:
-            if after_rollback or collection.declaration.writes is Writes.IMMEDIATE or not collection.is_complete:
+            if after_rollback or not collection.declaration.may_be_ahead_of_storage or not collection.is_complete:
                 with self._tolerate_denial(collection):
                     await collection.synchronizer.sync_all(pace if _is_large(collection) else None)
 
@@ -147,35 +140,8 @@ class CollectionRegistry:
         for collection in self:
             collection.synchronizer.differences.clear()
 
-    def count_changes(self) -> ChangeCounts:
-        """Return how many deferred changes each collection has had, to mark the start of a request."""
-        return {collection: collection.deferred_change_count for collection in self}
-
-    async def flush_before_acknowledgement(self, since: ChangeCounts | None = None) -> None:
-        """Store the changes of all collections with `Writes.DEFERRED`.
-
-        Changes from before `since` that had a lasting error are left to `catch_up`, so that unrelated requests succeed.
-        """
-
-        def is_awaited(collection: Collection[Any]) -> bool:
-            excused_count = min(self._failed_counts.get(collection, 0), (since or {}).get(collection, 0))
-            return collection.deferred_change_count > max(self._flushed_counts.get(collection, 0), excused_count)
-
-        if any(map(is_awaited, self)):
-            await self._run_for_each(lambda collection: self._flushes[collection](), is_awaited)
-
-    @asynccontextmanager
-    async def store_changes(self) -> AsyncIterator[None]:
-        """Store the deferred changes of the block when the block ends, without waiting for other collections."""
-        counts = self.count_changes()
-        yield
-        await self._run_for_each(
-            lambda collection: self._flushes[collection](),
-            lambda collection: collection.deferred_change_count > counts.get(collection, 0),
-        )
-
     async def flush(self) -> None:
-        """Store all deferred changes, including observations."""
+        """Store all unsaved changes."""
         await self._kept_entries.save()
         await self._run_for_each(Collection.flush)
 
@@ -200,20 +166,23 @@ class CollectionRegistry:
         if self._deps.state.loaded.is_set():
             await self._run_for_each(clean_up)
 
-    async def flush_continuously(self) -> None:
-        """As the leader, promptly store deferred changes and settle failed writes. Never returns."""
-        while True:
-            await self._deps.flush_requested.wait()
+    async def retry_failed_writes(self) -> None:
+        """As the leader, promptly repeat or settle the writes that have failed. Never returns."""
+
+        async def retry(collection: Collection[Any]) -> None:
             try:
-                await self.flush_before_acknowledgement(self.count_changes())
-                await self._run_for_each(lambda collection: collection.synchronizer.settle())
+                await collection.retry_failed_writes()
             except AcmeManagerError as error:  # `catch_up` reports errors that last
                 if _is_transient(error):
-                    self._deps.flush_requested.notify()
+                    collection.request_retry()
+
+        while True:
+            await self._deps.retry_requested.wait()
+            await self._run_for_each(retry)
             await trio.sleep(_RETRY_SECONDS)
 
     async def run_early_flushes(self) -> None:
-        """As the leader, store observations on request, without delaying deferred changes. Never returns."""
+        """As the leader, store unsaved changes on request, without delaying retries. Never returns."""
         while True:
             await self._deps.early_flush_requested.wait()
             with suppress(AcmeManagerError):  # `catch_up` retries, and reports errors that last
@@ -231,17 +200,10 @@ class CollectionRegistry:
                     partial(Collection.refresh, force=timeout.cancelled_caught and not is_outdated)
                 )
 
-    async def _flush_deferred(self, collection: Collection[Any]) -> None:
-        count = collection.deferred_change_count
-        try:
-            with self._tolerate_denial(collection):
-                await self._kept_entries.save_before_acknowledgement(collection.declaration)
-                await collection.flush()
-        except (Conflict, StorageDenied) as error:
-            if not _is_transient(error):
-                self._failed_counts[collection] = count
-            raise
-        self._flushed_counts[collection] = count
+    async def _store_unsaved(self, collection: Collection[Any]) -> None:
+        with self._tolerate_denial(collection):
+            await self._kept_entries.save_changes_of(collection.declaration)
+            await collection.flush()
 
     async def _run_for_each(
         self,

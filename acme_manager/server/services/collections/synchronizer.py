@@ -97,7 +97,7 @@ class CollectionDeps:
     state: ClusterState
     change_log: AccessChangeLog
     clock: Clock
-    flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
+    retry_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
     early_flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
 
     async def is_storage_behind(self) -> bool:
@@ -160,6 +160,10 @@ class Synchronizer(Generic[T]):
         earlier = self._unsaved.get(key)
         self._unsaved[key] = _UnsavedChange(self._cluster.leader_term(), earlier.replaced if earlier else replaced)
 
+    def may_be_unsaved(self, key: str) -> bool:
+        """Return False if storage has all changes that this node has made to an entry."""
+        return key in self._unsaved or not self.is_supported
+
     def begin_term(self, previous: PreviousChanges) -> set[str]:
         """Take over the logged writes of earlier leaders, and return the names of their records."""
         self._compared_in_term = None
@@ -175,7 +179,7 @@ class Synchronizer(Generic[T]):
                 self._doubtful_keys.add(map_key.removeprefix(sharing.prefix))
             if change.in_progress:  # claiming the log has settled the records that exist
                 self._unsettled[name] = 0
-        if self._declaration.writes is not Writes.IMMEDIATE and not self.is_supported:
+        if self._declaration.may_be_ahead_of_storage and not self.is_supported:
             for key in self._replica.list_keys():
                 self.mark_unsaved(key, None)
         return names
@@ -223,7 +227,7 @@ class Synchronizer(Generic[T]):
                 del self._unsettled[name]
 
     async def flush(self) -> None:
-        """Store the deferred changes."""
+        """Store the unsaved changes."""
         if not self._unsaved or not self.is_supported:
             return
         keys = sort_by_record(self._declaration.layout, self._unsaved)
@@ -253,7 +257,7 @@ class Synchronizer(Generic[T]):
         keys, unreadable = self._select_keys(record, {*requested, *(record.entries if is_whole_record else ())})
         is_rolled_back = self._may_be_rolled_back(record, keys) and await self._check_rollback()
 
-        # Nothing waits from here to the write, so no deferred change can come in between.
+        # Nothing waits from here to the write, so no other change can come in between.
         self._require_term(term)
         valid = {key: self._resolve_entry(record, key, is_rolled_back=is_rolled_back) for key in sorted(keys)}
         for key, encoded in valid.items():
@@ -283,7 +287,7 @@ class Synchronizer(Generic[T]):
                 self.mark_unsaved(key, record.entries.get(key))
         finally:
             if edits and record.name in self._unsettled:
-                self._deps.flush_requested.notify()
+                self._deps.retry_requested.notify()
 
     def _select_keys(self, record: Record, keys: set[str]) -> tuple[set[str], set[str]]:
         """Return the readable and the unreadable keys of a step. Damage extends the step to the whole record."""
@@ -350,7 +354,7 @@ class Synchronizer(Generic[T]):
             return Content.EXPIRED_FACT if declaration.is_expired(declaration.decode(key, copy), now) else Content.FACT
         if declaration.writes is Writes.PERIODIC:
             return Content.OBSERVATION
-        return Content.DECISION if declaration.writes is Writes.IMMEDIATE else Content.PUBLISHED_DECISION
+        return Content.PUBLISHED_DECISION if declaration.allows_batches else Content.DECISION
 
     def _classify_situation(self, record: Record, key: str, *, is_rolled_back: bool) -> Situation:
         stored = record.entries.get(key)

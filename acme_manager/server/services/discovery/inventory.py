@@ -43,6 +43,7 @@ from acme_manager.domain.discovery.discovered import (
 )
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.times import SECONDS_PER_DAY
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import Grouped, GrowingShards
@@ -58,7 +59,7 @@ IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
     sharing=ShareValues("left-alone/"),
     retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
     references=STANDALONE,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
     label=lambda subject, rule: f"{rule.name or subject}: {rule.reason} (ignored by {rule.by})",
 )
@@ -72,6 +73,14 @@ _MAX_IGNORED_CERTIFICATES = 1000
 _STORAGE_SHARDS = 1024
 _MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
 
+
+def _merge_observations(stored: DiscoveredCertificate, shared: DiscoveredCertificate) -> DiscoveredCertificate:
+    """Return the later observation. An assigned owner is a decision, which storage always gets first."""
+    if shared.seen <= stored.seen:
+        return stored
+    return replace(shared, assigned_owner=stored.assigned_owner) if shared.names == stored.names else shared
+
+
 OBSERVATIONS = Declaration[DiscoveredCertificate](
     kind=keys.DISCOVERED_CERTIFICATES,
     title="Discovered certificates",
@@ -83,8 +92,9 @@ OBSERVATIONS = Declaration[DiscoveredCertificate](
         lambda observation, now: observation.is_obsolete(int(now.timestamp())),
     ),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    writes=Writes.PERIODIC,
     first_format=formats.DISCOVERY,
+    merge=_merge_observations,
     is_optional=True,
 )
 
@@ -202,7 +212,7 @@ class DiscoveryInventory:
         Unchanged observations are refreshed once a day. `reporter` is the ID of the caller's token, or WEB_UI. A
         reporter replaces and removes only its own observations, and those whose token no longer exists.
 
-        Raises InvalidRequest, Conflict, NotLeader, NoQuorum.
+        Raises InvalidRequest, Conflict, Unavailable.
         """
         if self.deps.ring.get_data_format() < formats.DISCOVERY:
             raise Conflict(
@@ -241,6 +251,8 @@ class DiscoveryInventory:
                 if is_unchanged and updated.seen - existing.seen < SECONDS_PER_DAY:
                     continue
             self._observations.put(key, updated)
+        if reporter != ENDPOINT_REPORTER:  # a client may never repeat an acknowledged submission
+            await self._observations.wait_until_stored([*submitted, *removed_keys])
 
     def _may_replace_observation(self, reporter: str, observation: DiscoveredCertificate) -> bool:
         if observation.reporter == reporter:
@@ -306,8 +318,9 @@ class DiscoveryInventory:
                 "why",
             )
         rule = DiscoveryIgnoreRule(reason=reason, by=by, until=until, name=certificate.about.names.partition(",")[0])
-        self._ignore_rules.put(certificate.about.subject, rule)
-        self._dirty_certificates.add(certificate.about.certificate)
+        async with write_batch() as batch:
+            batch.put(self._ignore_rules, certificate.about.subject, rule)
+            self._dirty_certificates.add(certificate.about.certificate)
 
     async def assign_owner(self, certificate_id: str, owner: str) -> None:
         """As the leader, set or (with an empty name) remove a certificate's owner. Raises Conflict, storage errors."""
@@ -325,16 +338,13 @@ class DiscoveryInventory:
         self, certificate_id: str, change: Callable[[DiscoveredCertificate], DiscoveredCertificate | None]
     ) -> None:
         """Replace or (None) remove each observation of a certificate, and store the result."""
-        async for key in CooperativeIterator(tuple(self._observation_keys.get(certificate_id, ()))):
-            observation = self._observations.table.get(key)
+
+        def change_entry(_key: str, observation: DiscoveredCertificate | None) -> DiscoveredCertificate | None:
             if observation is None or observation.certificate != certificate_id:
-                continue
-            changed = change(observation)
-            if changed is None:
-                self._observations.remove(key)
-            elif changed != observation:
-                self._observations.put(key, changed)
-        await self._observations.flush()
+                return observation
+            return change(observation)
+
+        await self._observations.edit_many(tuple(self._observation_keys.get(certificate_id, ())), change_entry)
 
     def remove_host_observations(self, owner: str, host: str) -> None:
         """As the leader, remove all observations that a host's agent has submitted."""
@@ -344,6 +354,7 @@ class DiscoveryInventory:
         """As the leader, remove all observations of one of an owner's sources."""
         for key in self._observations.table.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
             self._observations.remove(key)
+            self._observations.request_early_flush()
 
     def _get_unix_seconds(self) -> int:
         return int(self.deps.clock.now().timestamp())

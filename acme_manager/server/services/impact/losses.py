@@ -23,7 +23,8 @@ from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -59,7 +60,7 @@ CERTIFICATE_LOSSES = Declaration[CertificateLoss](
         f"Until the loss has ended and another is recorded; at most {_MAX_LOSSES_PER_KIND} of each kind"
     ),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -90,13 +91,16 @@ class CertificateLosses:
                 names = (*losses[key].names[: _MAX_NAMES_PER_LOSS - 1], *active[key].names)
                 kept[key] = replace(losses[key], names=tuple(dict.fromkeys(names)))
                 changed_keys.add(key)
-        with suppress(Unavailable):  # no longer the leader; the caller still gets the impact
-            for key in self._read_all().keys() - kept.keys():
-                self._records.remove(f"{self._kind}/{key}")
-            for key in changed_keys:
-                self._records.put(
-                    f"{self._kind}/{key}", replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS])
-                )
+        with suppress(Unavailable):  # the caller still gets the impact
+            async with write_batch() as batch:
+                for key in self._read_all().keys() - kept.keys():
+                    batch.remove(self._records, f"{self._kind}/{key}")
+                for key in changed_keys:
+                    batch.put(
+                        self._records,
+                        f"{self._kind}/{key}",
+                        replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS]),
+                    )
 
     async def list_active(self) -> list[tuple[Certificate, CertificateLoss]]:
         """Return the losses that still apply, sorted by certificate key."""

@@ -131,7 +131,7 @@ class CsrService:
         changes = {name: value for name, value in given.items() if value}
         requested = await self.targets.validate_settings(caller, target, base, **changes)
         subject = _choose_subject(params, target)
-        self.targets.authorize_names(caller, requested, request_approval=True)
+        await self.targets.authorize_names(caller, requested, request_approval=True)
         key = await self._choose_key(requested, target)
         csr = await compute_in_thread(create_csr, key, requested.identifiers, subject)
         if target.pending is not None and _has_same_content(target.pending, csr):

@@ -103,7 +103,9 @@ class CertificateImporter:
         review = await self.reviewer.review(leaf, chain, key, target.current)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.
         all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
-        self.targets.authorize_names(caller, replace(requested, san=all_names), request_approval=not options.preview)
+        await self.targets.authorize_names(
+            caller, replace(requested, san=all_names), request_approval=not options.preview
+        )
         review.require_confirmation(options)
 
         current = target.current
@@ -123,8 +125,8 @@ class CertificateImporter:
         if options.preview:
             return result
         if current is not None and revocation_reason is RevocationReason.keyCompromise:
-            async with self.revoked.store_facts():  # first, because no operation selects the key after the import
-                self.revoked.record_leaked_key(current)
+            async with self.revoked.store_facts() as batch:  # first: no operation selects the key after the import
+                self.revoked.record_leaked_key(batch, current)
         await self._store(stored, target)
         if current is not None and current.certificate.imported and result.previous_needs_revocation:
             report_unrevoked_import(target.id, current.certificate.serial)

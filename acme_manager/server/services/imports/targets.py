@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificates.actions import CertificateService
@@ -112,9 +113,10 @@ class ImportTargets:
         requested = self.certificates.validate_changes(caller, params, replace(target.current.certificate, moved_to=""))
         return requested.with_renewal_issuer(IMPORTED_ISSUER)
 
-    def authorize_names(self, caller: Token, requested: Certificate, *, request_approval: bool) -> None:
+    async def authorize_names(self, caller: Token, requested: Certificate, *, request_approval: bool) -> None:
         """Raise NameNotAllowed, NameOnHold or Conflict unless the caller may hold the certificate's names now."""
         authorization = self.certificates.authorization
         self.certificates.reject_order_on_hold(caller, requested)
         authorization.check_deleted_certificate_limit(requested)
-        authorization.authorize_certificate(caller, requested, request_approval=request_approval)
+        async with sending_approval_requests():
+            authorization.authorize_certificate(caller, requested, request_approval=request_approval)

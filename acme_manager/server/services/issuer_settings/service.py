@@ -88,9 +88,9 @@ class IssuerSettingsService:
         previous = before.dns_credentials.get(name)
         saved = after.dns_credentials[name]
         if previous is None or (previous.provider, previous.fields) != (saved.provider, saved.fields):
-            self.dns_status.forget(name)
+            await self.dns_status.forget(name)
         elif previous.zones != saved.zones:
-            self.dns_status.forget(name, unchanged_zones={UNKNOWN_ZONE, *saved.zones})
+            await self.dns_status.forget(name, unchanged_zones={UNKNOWN_ZONE, *saved.zones})
         return previous, saved
 
     async def delete_issuer(self, name: str, *, force: bool) -> IssuerParams:
@@ -122,7 +122,7 @@ class IssuerSettingsService:
             return replace(record, dns_credentials=remaining)
 
         before, _ = await self.store.update(remove_credentials)
-        self.dns_status.forget(name)
+        await self.dns_status.forget(name)
         await self.losses.record(losses)
         if name not in self.settings.config.dns_credentials:  # else config.yml has overridden the deleted entry
             await self.clean_up_deleted_credentials(name)

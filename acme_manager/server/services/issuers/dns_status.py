@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -19,6 +19,7 @@ from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.dns.challenge import TxtRecord, is_within_zone
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
@@ -54,6 +55,13 @@ class DnsCredentialsStatus(DnsCredentialsTest, frozen=True, kw_only=True):
     source: Literal["test", "order"]
 
 
+ResultT = TypeVar("ResultT", bound=DnsCredentialsTest)
+
+
+def _choose_later_result(stored: ResultT, shared: ResultT) -> ResultT:
+    return shared if shared.at > stored.at else stored
+
+
 DNS_TEST_RESULTS = Declaration[DnsCredentialsTest](
     kind=keys.DNS_TEST_RESULTS,
     title="Test results of DNS credentials",
@@ -62,7 +70,8 @@ DNS_TEST_RESULTS = Declaration[DnsCredentialsTest](
     sharing=ShareValues(_TEST_PREFIX),
     retention=Retention("Until the credentials are tested again, changed or deleted"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    writes=Writes.PERIODIC,
+    merge=_choose_later_result,
     first_format=formats.COLLECTIONS,
 )
 DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
@@ -73,7 +82,8 @@ DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
     sharing=ShareValues(_ORDER_PREFIX),
     retention=Retention("Until the credentials are used again, changed or deleted"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    writes=Writes.PERIODIC,
+    merge=_choose_later_result,
     first_format=formats.COLLECTIONS,
 )
 DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
@@ -84,7 +94,8 @@ DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
     sharing=ShareValues(_FAILURE_PREFIX),
     retention=Retention("Until the credentials work in the zone, or are changed or deleted"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    writes=Writes.PERIODIC,
+    merge=_choose_later_result,
     first_format=formats.COLLECTIONS,
 )
 
@@ -136,7 +147,7 @@ class DnsStatusRecords:
         result = self._build_result(domain, error, blocks_renewals=bool(error))
         with suppress(Unavailable):  # no longer the leader; the caller still gets the result
             self._update_zone(tested, _to_status(result, "test"))
-            self._tests.put(tested.name, result)
+            _put_result(self._tests, tested.name, result)
         _remove_result(self._orders, tested.name)
         if result.ok:
             _remove_result(self._failures, f"{tested.name}/{UNKNOWN_ZONE}")
@@ -176,15 +187,17 @@ class DnsStatusRecords:
             or abs(result.at - previous.at) >= _MIN_REPUBLISH_INTERVAL
         ):
             with suppress(Unavailable):
-                self._orders.put(credentials.name, result)
+                _put_result(self._orders, credentials.name, result)
 
-    def forget(self, name: str, unchanged_zones: Container[str] = ()) -> None:
+    async def forget(self, name: str, unchanged_zones: Container[str] = ()) -> None:
         """Remove the results of changed or deleted credentials, except for the failures in `unchanged_zones`."""
-        _remove_result(self._tests, name)
-        _remove_result(self._orders, name)
-        for key in tuple(self._failures.table.keys()):
-            if key.startswith(f"{name}/") and key.removeprefix(f"{name}/") not in unchanged_zones:
-                _remove_result(self._failures, key)
+        with suppress(Unavailable):  # the credentials have changed in any case
+            async with write_batch() as batch:
+                batch.remove(self._tests, name)
+                batch.remove(self._orders, name)
+                for key in tuple(self._failures.table.keys()):
+                    if key.startswith(f"{name}/") and key.removeprefix(f"{name}/") not in unchanged_zones:
+                        batch.remove(self._failures, key)
 
     def _get_latest_result(self, name: str) -> DnsCredentialsStatus | None:
         order = self._orders.table.get(name)
@@ -201,7 +214,7 @@ class DnsStatusRecords:
         elif status.blocks_renewals and self._can_publish(credentials, formats.DNS_ZONE_FAILURES):
             previous = self._failures.table.get(key)
             if previous is None or status.source == "test" or abs(status.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
-                self._failures.put(key, status)
+                _put_result(self._failures, key, status)
 
     def _can_publish(self, credentials: DnsCredentials, required_format: int) -> bool:
         is_current = self._settings.config.dns_credentials.get(credentials.name) == credentials
@@ -238,7 +251,13 @@ def _to_status(result: DnsCredentialsTest, source: Literal["test", "order"]) -> 
     return DnsCredentialsStatus(**msgspec.structs.asdict(result), source=source)
 
 
+def _put_result(results: Collection[ResultT], key: str, result: ResultT) -> None:
+    results.put(key, result)
+    results.request_early_flush()
+
+
 def _remove_result(results: Collection[Any], key: str) -> None:
     if results.table.get(key) is not None:
         with suppress(Unavailable):
             results.remove(key)
+            results.request_early_flush()

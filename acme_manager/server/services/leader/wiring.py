@@ -79,7 +79,7 @@ def _schedule_collection_tasks(deps: NodeDeps) -> None:
     catch_up = tasks.on_leader.make_periodic_loop(_PERSIST_INTERVAL_SECONDS, "record storage", collections.catch_up)
     tasks.on_leader.add_loops(
         partial(run_and_save_on_shutdown, deps.ring, collections.flush, catch_up),
-        collections.flush_continuously,
+        collections.retry_failed_writes,
         collections.run_early_flushes,
         in_test_copy=True,
     )

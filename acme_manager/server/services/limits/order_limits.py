@@ -7,8 +7,8 @@ before the CA validates or issues anything.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 
 import msgspec
@@ -29,7 +29,8 @@ from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -92,7 +93,7 @@ ORDER_COUNTS = Declaration[Usage](
     sharing=ShareValues(_PREFIX),
     retention=Retention("Until the longest rate limit window of the owner's tokens has ended"),
     references=HISTORY,
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -145,11 +146,11 @@ def refund_order(usage: Usage | None, spent: Usage) -> Usage | None:
     return replace(usage, request_count=usage.request_count - 1) if usage.request_count > 1 else None
 
 
-def reset_order_count(collections: CollectionRegistry, id: CertificateId) -> None:
+def reset_order_count(batch: WriteBatch, collections: CollectionRegistry, id: CertificateId) -> None:
     """As the leader, reset the count of orders for one certificate. Raises NotLeader, NoQuorum."""
     counts = collections.open(ORDER_COUNTS)
     if counts.table.get(id.key) is not None:
-        counts.remove(id.key)
+        batch.remove(counts, id.key)
 
 
 class OrderRateLimiter:
@@ -170,27 +171,30 @@ class OrderRateLimiter:
             registry=context.registry,
         )
 
-    @contextmanager
-    def counting_order(self, caller: Token, requested: Certificate) -> Iterator[None]:
+    @asynccontextmanager
+    async def counting_order(self, caller: Token, requested: Certificate) -> AsyncIterator[None]:
         """Count the order that is placed in the block, if any.
 
-        Raises RateLimited at once if there have been too many, and NotLeader or NoQuorum if the count can't be written.
+        Raises RateLimited at once if there have been too many, and NotLeader or NoQuorum if the count can't be shared.
+        The end of the block waits for storage, but a failed write does not fail a finished order.
         """
         spent = self._compute_usage_after_order(caller, requested)
-        for usage in spent:
-            self._counts.put(usage.id.key, usage)
-        steps = set[IssuanceStep]()
-        refused = False
-        try:
-            with self._progress.watch_steps(lambda _, step: steps.add(step), requested.id):
-                yield
-        except IssuanceFailed as error:
-            refused = error.problem is not None and IssuanceStep.ORDERED in steps  # after the CA accepted the order
-            raise
-        finally:
-            if steps <= {IssuanceStep.ORDERED} and not refused:
-                for usage in spent:
-                    self._refund_usage(usage)
+        async with write_batch(is_best_effort=True) as batch:
+            for usage in spent:
+                batch.put(self._counts, usage.id.key, usage)
+                self._counts.request_early_flush()  # an order can take minutes, and is resumed after a crash
+            steps = set[IssuanceStep]()
+            refused = False
+            try:
+                with self._progress.watch_steps(lambda _, step: steps.add(step), requested.id):
+                    yield
+            except IssuanceFailed as error:
+                refused = error.problem is not None and IssuanceStep.ORDERED in steps  # after the CA accepted the order
+                raise
+            finally:
+                if steps <= {IssuanceStep.ORDERED} and not refused:
+                    for usage in spent:
+                        self._refund_usage(batch, usage)
 
     def check(self, caller: Token, requested: Certificate) -> None:
         """Raise RateLimited if another order would exceed a limit, without counting anything."""
@@ -235,10 +239,11 @@ class OrderRateLimiter:
             max_window[token.username] = max(
                 effective_limit_for_token(token, default_limit).window, max_window.get(token.username, 0)
             )
-        async for key in CooperativeIterator(tuple(self._counts.table.keys())):
-            usage = self._counts.table.get(key)
-            if usage is not None and usage.is_expired(max(usage.window, max_window.get(usage.owner, 0)), now):
-                self._counts.remove(key)
+        async with write_batch(is_best_effort=True) as batch:
+            async for key in CooperativeIterator(tuple(self._counts.table.keys())):
+                usage = self._counts.table.get(key)
+                if usage is not None and usage.is_expired(max(usage.window, max_window.get(usage.owner, 0)), now):
+                    batch.remove(self._counts, key)
 
     def _compute_usage_after_order(self, caller: Token, requested: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
@@ -266,14 +271,14 @@ class OrderRateLimiter:
         refused = self._state.get_renewal_state(certificate).cause == REFUSED_KEY
         return bool(refused or certificate.revoked_at or self._state.bulk_requirements_for(certificate).new_key)
 
-    def _refund_usage(self, spent: Usage) -> None:
+    def _refund_usage(self, batch: WriteBatch, spent: Usage) -> None:
         key = spent.id.key
         remaining = refund_order(self._counts.table.get(key), spent)
         with suppress(Unavailable):  # no longer the leader: the request stays counted until the window ends
             if remaining is None:
-                self._counts.remove(key)
+                batch.remove(self._counts, key)
             else:
-                self._counts.put(key, remaining)
+                batch.put(self._counts, key, remaining)
 
     def _default_limit(self) -> RequestLimit:
         common = self._settings.common

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
+from functools import partial
 
 import attrs
 
@@ -21,6 +22,7 @@ from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -52,7 +54,6 @@ class RecoveredRevocationHandler:
         is_snapshot = review is not None and review.is_from_running_nodes
         if not (are_all_after_backup or is_snapshot):
             return  # a new engine lacks the backup's own revocations too; `record_restore` has held the later ones
-        change_counts = self.deps.collections.count_changes()
         revoked = {f"{number:x}" for number in revoked_serials}
         unknown_serials = set(revoked)
         restored_at = review.restored_at if review else self.deps.clock.now()
@@ -70,13 +71,11 @@ class RecoveredRevocationHandler:
             if not revoked.isdisjoint(serials):
                 held.append(certificate)
         await self.restore_reviews.hold_names(held, unknown_serials)
-        await self.deps.collections.flush_before_acknowledgement(change_counts)
 
     async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
         """Call this before the serial numbers are revoked, so that a retry repeats it. Raises Unavailable."""
         await self.take_over.wait_until_loaded()
         await self.restore_reviews.wait_until_reloaded()
-        change_counts = self.deps.collections.count_changes()
         revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
         ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
         unknown_serials = set(revoked_at)
@@ -86,7 +85,7 @@ class RecoveredRevocationHandler:
                 unknown_serials.discard(serial)
         held = list[Certificate]()
 
-        async def apply_revocations(id: CertificateId) -> None:
+        async def apply_revocations(batch: WriteBatch, id: CertificateId) -> None:
             current = self.deps.state.certificates.get(id.key)
             versions = await self.revocations.read_all_versions(id)
             stored_by_serial = {version.info.serial: version.stored for version in versions if version.stored}
@@ -94,7 +93,7 @@ class RecoveredRevocationHandler:
             for serial in revoked_at.keys() & stored_by_serial.keys():
                 revoked = stored_by_serial[serial]
                 unknown_serials.discard(serial)
-                self.revoked_serials.record_revocation(revoked)
+                self.revoked_serials.record_revocation(batch, revoked)
                 await self.archive.discard(revoked.certificate)
                 if successor is not None and _is_valid_successor(successor, serial, revoked_at):
                     is_key_in_valid_use = certificates_have_same_key(revoked.cert, successor.cert)
@@ -102,11 +101,11 @@ class RecoveredRevocationHandler:
                     is_key_in_valid_use = False
                     held.append(current or revoked.certificate)
                 if not is_key_in_valid_use:
-                    prevent_key_reuse(self.deps, self.revoked_serials, revoked, leaked=True)
+                    prevent_key_reuse(batch, self.deps, self.revoked_serials, revoked, leaked=True)
 
-        await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
-        await self.restore_reviews.hold_names(held, unknown_serials)
-        await self.deps.collections.flush_before_acknowledgement(change_counts)
+        async with write_batch() as batch:
+            await map_concurrently(partial(apply_revocations, batch), ids, max_concurrency=_MAX_CONCURRENT_READS)
+            await self.restore_reviews.hold_names(held, unknown_serials)
 
 
 def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Mapping[str, datetime]) -> bool:

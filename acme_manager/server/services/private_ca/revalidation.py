@@ -26,6 +26,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.server.services.private_ca.publication import PublishedCaState
@@ -202,16 +203,19 @@ class CertificateRevalidator:
         if not any(ca.crl and ca.crl.serials for ca in published.authorities):
             return
         listed: list[Certificate] = []
-        async for certificate in CooperativeIterator(certificates):
-            self._record_revoked_earlier_versions(published, certificate)
-            if _is_listed(published, certificate.serial) and self._crls.may_be_revoked(certificate):
-                listed.append(certificate)
+        async with write_batch(is_best_effort=True) as batch:  # a later run finds a lost revocation again
+            async for certificate in CooperativeIterator(certificates):
+                self._record_revoked_earlier_versions(batch, published, certificate)
+                if _is_listed(published, certificate.serial) and self._crls.may_be_revoked(certificate):
+                    listed.append(certificate)
         if listed:
             await trio.sleep(delay_seconds)
             records = (self._deps.state.certificates.get(certificate.key) for certificate in listed)
             await self._crls.check_certificates([record for record in records if record])
 
-    def _record_revoked_earlier_versions(self, published: PublishedCaState, certificate: Certificate) -> None:
+    def _record_revoked_earlier_versions(
+        self, batch: WriteBatch, published: PublishedCaState, certificate: Certificate
+    ) -> None:
         """Publish the revocation of the earlier versions that the record lists or that hosts still have.
 
         If only hosts know a version, its revocation is kept until the current version expires.
@@ -223,7 +227,7 @@ class CertificateRevalidator:
             if _is_listed(published, serial) and not self._deps.state.serials.look_up(serial, [issuer]).is_revoked:
                 validity = get_validity_period(get_metadata_for_serial(certificate, serial))
                 if validity is not None and validity.end > self._deps.clock.now():
-                    revoked.record_serial(serial, issuer, validity.end)
+                    revoked.record_serial(batch, serial, issuer, validity.end)
 
     def _is_current(self, certificate: Certificate) -> bool:
         current = self._deps.state.certificates.get(certificate.key)

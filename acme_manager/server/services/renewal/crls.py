@@ -43,6 +43,7 @@ from acme_manager.domain.renewal.plan import (
 from acme_manager.server.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.renewal.crl_sources import CrlLookup, CrlSource, CrlSourceIndex, find_version
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
@@ -255,17 +256,18 @@ class CrlRevocationChecker:
         """Read one CRL, record its revocations of these versions, and return the result for each version."""
         revocations = await self._find_revocations_in_crl(source, {lookup.serial for lookup in lookups})
         results = []
-        async for lookup in CooperativeIterator(lookups):
-            if revocations is None:
-                result = _UNKNOWN
-            elif lookup.serial in revocations:
-                result = _REVOKED
-                await self._record_revocation(lookup, revocations[lookup.serial])
-            else:
-                result = _GOOD
-            self.result_counter.labels(source.issuer, result).inc()
-            self._end_hold(lookup.certificate_key, lookup.fingerprint)
-            results.append(result)
+        async with write_batch(is_best_effort=True) as batch:  # a later check finds a lost revocation again
+            async for lookup in CooperativeIterator(lookups):
+                if revocations is None:
+                    result = _UNKNOWN
+                elif lookup.serial in revocations:
+                    result = _REVOKED
+                    await self._record_revocation(batch, lookup, revocations[lookup.serial])
+                else:
+                    result = _GOOD
+                self.result_counter.labels(source.issuer, result).inc()
+                self._end_hold(lookup.certificate_key, lookup.fingerprint)
+                results.append(result)
         return results
 
     async def _find_revocations_in_crl(
@@ -313,7 +315,7 @@ class CrlRevocationChecker:
                 return crl.public_bytes(Encoding.DER)
         raise ValueError("the private CA has no CRL")
 
-    async def _record_revocation(self, lookup: CrlLookup, revocation: CrlRevocation) -> None:
+    async def _record_revocation(self, batch: WriteBatch, lookup: CrlLookup, revocation: CrlRevocation) -> None:
         """Record that a version is revoked, and schedule a renewal if the current version is affected.
 
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum, OutcomeUnknown.
@@ -342,9 +344,9 @@ class CrlRevocationChecker:
             )
         with suppress(RevocationNotStored):  # without the serial number, a later check finds the revocation again
             if revocation.key_compromised:
-                async with self.revoked.store_facts():
-                    self.revoked.record_leaked_key(version)
-            self.revoked.record_revocation(version)  # hosts may still serve the certificate after its renewal
+                async with self.revoked.store_facts() as key_batch:
+                    self.revoked.record_leaked_key(key_batch, version)
+            self.revoked.record_revocation(batch, version)  # hosts may serve the certificate after its renewal
         current = self.deps.state.certificates.get(key)
         if current is not None and current.fingerprint == lookup.fingerprint:
             self._schedule_replacement(current, revoked_at)

@@ -47,6 +47,7 @@ from acme_manager.server.services.certificate_store.versions import (
     RevokedSerials,
     serials_in_use_by_acme_clients,
 )
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.server.services.revocation.signing import RevocationSigner
 from acme_manager.server.services.revocation.unrevoked import (
@@ -101,14 +102,15 @@ class Revoker:
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
         is_repeated = self.deps.state.serials.look_up(stored.certificate).is_revoked
-        async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
-            with raise_on_timeout(timeout, timeout_error) as scope:
-                was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
-            with suppress(Unavailable, InvalidRequest):  # nodes must know, even if the following writes fail
-                self.revoked.record_revocation(stored)
-        if not is_key_status_stored:
-            await self.store_key_status(stored, leaked=leaked)
-        await self.store_revoked_serial(stored)
+        async with write_batch(is_best_effort=True) as batch:  # `store_revoked_serial` reports a failed write
+            async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
+                with raise_on_timeout(timeout, timeout_error) as scope:
+                    was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
+                with suppress(Unavailable, InvalidRequest):  # nodes must know, even if the following writes fail
+                    self.revoked.record_revocation(batch, stored)
+            if not is_key_status_stored:
+                await self.store_key_status(stored, leaked=leaked)
+            await self.store_revoked_serial(stored)
         with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
             await self.archive.discard(stored.certificate)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
@@ -116,15 +118,15 @@ class Revoker:
 
     async def store_key_status(self, stored: StoredCertificate, *, leaked: bool) -> None:
         """Store what a revocation means for the certificate's key. Raises RevocationNotStored."""
-        async with self.revoked.store_facts():
+        async with self.revoked.store_facts() as batch:
             with suppress(InvalidRequest):
-                prevent_key_reuse(self.deps, self.revoked, stored, leaked=leaked)
+                prevent_key_reuse(batch, self.deps, self.revoked, stored, leaked=leaked)
 
     async def store_revoked_serial(self, stored: StoredCertificate) -> None:
         """Store that the CA has revoked a certificate. Raises RevocationNotStored."""
-        async with self.revoked.store_facts():
+        async with self.revoked.store_facts() as batch:
             with suppress(InvalidRequest):
-                self.revoked.record_revocation(stored)
+                self.revoked.record_revocation(batch, stored)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

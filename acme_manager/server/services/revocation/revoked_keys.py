@@ -8,6 +8,7 @@ from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.orders.causes import classify_issuance_error, record_renewal_failure
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import WriteBatch
 from acme_manager.server.services.limits.order_limits import reset_order_count
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -16,7 +17,9 @@ _NEW_KEY_ADVICE = (
 )
 
 
-def prevent_key_reuse(deps: NodeDeps, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool) -> None:
+def prevent_key_reuse(
+    batch: WriteBatch, deps: NodeDeps, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool
+) -> None:
     """Record that the key of a certificate that is being revoked needs to be replaced.
 
     A `leaked` key is refused for all callers. Any other key is refused only for callers that ask for that, as agents
@@ -26,15 +29,15 @@ def prevent_key_reuse(deps: NodeDeps, revoked: RevokedSerials, stored: StoredCer
     Raises NotLeader, NoQuorum, OutcomeUnknown, and InvalidRequest if a stored CSR can't be read.
     """
     if leaked:
-        revoked.record_leaked_key(stored)
+        revoked.record_leaked_key(batch, stored)
     certificate = stored.certificate
     current = deps.state.certificates.get(certificate.key)
     if leaked and current is not None and current.serial == certificate.serial:
-        reset_order_count(deps.collections, certificate.id)  # so that the rate limit does not delay its replacement
+        reset_order_count(batch, deps.collections, certificate.id)  # the rate limit must not delay its replacement
     if certificate.key_holder is not KeyHolder.HOST:
         return
     if current is None or current.serial == certificate.serial:
-        revoked.retire_key(stored)
+        revoked.retire_key(batch, stored)
         return
     keeps_keys = any(operation.same_key for operation in deps.state.open_operations)
     if leaked and not keeps_keys and current.csr and csrs_have_same_key(current.csr, certificate.csr):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from acme_manager.common.storage import keys
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.relations import Relation
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import RecordPerKey
 
 MAX_RETAINED_OPERATIONS = 50
@@ -22,7 +22,7 @@ BULK_OPERATIONS = Declaration[BulkOperation](
     references={
         Relation.OPERATION_MOVES_TO_ISSUER: lambda _key, operation: [] if operation.state.is_final else [operation.to]
     },
-    writes=Writes.DEFERRED,  # only to abort an operation whose start storage has not confirmed
+    allows_batches=True,  # only to abort an operation whose start storage has not confirmed
     label=lambda key, operation: f"{key} ({operation.kind.value})",
     merge=lambda stored, shared: shared if shared.since > stored.since else stored,
 )

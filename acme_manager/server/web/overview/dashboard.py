@@ -153,7 +153,7 @@ async def show_overview_page() -> Response:
 @form_handler(routes, "get-started", "checklist.change", admin=True)
 async def submit_change_checklist_steps(_viewer: Viewer, form: Form) -> Response:
     """Dismiss steps of the Get started checklist, or show them again."""
-    change_checklist_steps_with_audit(form.get_words("steps"), is_dismissed=not form.is_checked("restore"))
+    await change_checklist_steps_with_audit(form.get_words("steps"), is_dismissed=not form.is_checked("restore"))
     return redirect_to("./")
 
 

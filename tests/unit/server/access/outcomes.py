@@ -45,7 +45,7 @@ async def violations(scene: Scene, route: Route, principal: Principal) -> list[s
     kind = next((kind for kind in ("json", "form", "acme") if getattr(route, kind) is not NO_BODY), "")
     body = fill_placeholders(getattr(route, kind), scene.values) if kind else None
 
-    await scene.harness.base.collections.flush()  # or the request would store the deferred changes of the set-up
+    await scene.harness.base.collections.flush()  # or the request would store the observations of the set-up
     before = scene.snapshot()
     audit = scene.services.audit
     log_entry = audit._log_and_count_entry

@@ -14,6 +14,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.request_bodies import OperationParams
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.domain.discovery.samples import make_certificate, pem
@@ -150,7 +151,8 @@ async def add_approval_request(scene: Scene, name: str) -> str:
     await _protect_names(scene)
     requested = Certificate(owner="shop", issuer="test", domain=f"{name}.bank.example")
     with suppress(ApprovalPending):
-        scene.services.access.approvals.require_approval(requested, requester=scene.plain_token)
+        async with sending_approval_requests():
+            scene.services.access.approvals.require_approval(requested, requester=scene.plain_token)
     return name
 
 

@@ -19,7 +19,7 @@ async def test_admin_sees_all_rate_limits_and_owner_sees_own() -> None:
     async with open_api(common=LIMITED) as api:
         for owner, name in (("alice", ""), ("bob", "web")):
             certificate = Certificate(owner=owner, issuer="test", domain="example.com", name=name)
-            with api.harness.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), certificate):
+            async with api.harness.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), certificate):
                 api.harness.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
         everybody = await (await api.client.get("/ratelimits", headers=ADMIN)).get_json()
         assert everybody[0] == {

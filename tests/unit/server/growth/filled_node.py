@@ -33,6 +33,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
+from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.users.management import MAX_USERS
 from acme_manager.server.services.access.users.store import InvitationLink, User, UserRole
 from acme_manager.server.services.runtime.background_tasks import WorkerGroup
@@ -128,7 +129,6 @@ async def _fill(api: Api, size: int) -> None:
     for token_id in ("caller", ALICE.place["token"]):
         _add_token(api, token_id, days_left=80, scope=COMBINABLE_SCOPES)
     _add_token(api, ALICE.place["machine"], days_left=80, purpose="host new.example")
-    await api.services.store_shared_changes({})
     found = tuple(
         DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
         for name in map("found{}.example".format, range(size))
@@ -233,9 +233,10 @@ async def _add_approval_request(api: Api, number: int) -> None:
     name = f"www.team{number}.example"
     requester = Token(id="requester", token_hash="", username=OWNER)
     with suppress(ApprovalPending):
-        approvals.require_approval(certificate(name, f"team{number + 1}", issuer="test"), requester=requester)
+        async with sending_approval_requests():
+            approvals.require_approval(certificate(name, f"team{number + 1}", issuer="test"), requester=requester)
     if number % 4 == 0:
         with pytest.raises(ApprovalPending) as pending:
-            approvals.require_approval(certificate(name, OWNER, issuer="test"), requester=requester)
-        await api.services.store_shared_changes({})
+            async with sending_approval_requests():
+                approvals.require_approval(certificate(name, OWNER, issuer="test"), requester=requester)
         await approvals.approve(pending.value.ids[0], ApprovalParticipant(name="administrator", is_admin=True))

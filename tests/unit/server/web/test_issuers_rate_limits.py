@@ -16,18 +16,18 @@ from tests.unit.server.web.browser import Browser, administrator, owner
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=2)
 
 
-def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
+async def order(api: Api, owner: str, domain: str, times: int = 1) -> None:
     requested = Certificate(owner=owner, issuer="test", domain=domain)
     for _ in range(times):
-        with api.harness.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), requested):
+        async with api.harness.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), requested):
             api.harness.progress.publish_step(requested.id, IssuanceStep.PRESENTED)
 
 
 @pytest.mark.usefixtures("full_layout")
 async def test_fullest_window_is_first_and_shows_reset_time() -> None:
     async with open_api(common=LIMITED) as api:
-        order(api, "alice", "a.example")
-        order(api, "bob", "b.example", times=2)
+        await order(api, "alice", "a.example")
+        await order(api, "bob", "b.example", times=2)
         page = await (await administrator(api)).get("ratelimits")
         assert "2 times every 60 minutes" in page.root.one(class_="page-head").text
         first, second = page.id("limit-list").one("tbody").all("tr")
@@ -38,8 +38,8 @@ async def test_fullest_window_is_first_and_shows_reset_time() -> None:
 
 async def test_owners_see_own_windows_and_search_filters() -> None:
     async with open_api(common=LIMITED) as api:
-        order(api, "alice", "a.example")
-        order(api, "bob", "b.example")
+        await order(api, "alice", "a.example")
+        await order(api, "bob", "b.example")
         bob = await owner(api, username="bob")
         assert "a.example" not in (await bob.get("ratelimits")).body
         assert [item["Owner"] for item in (await bob.json("ratelimits")).json] == ["bob"]

@@ -24,7 +24,8 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import NotIndexed, Relation
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.teams.store import TeamStore
-from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -70,7 +71,7 @@ APPROVALS = Declaration[ApprovalRequest](
         Relation.APPROVAL_FOR_ISSUER: lambda _key, request: [request.issuer],
         Relation.APPROVAL_OF_TEAM: lambda _key, request: [request.owner],
     },
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
     merge=_choose_later_request,
 )
@@ -85,7 +86,7 @@ LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
         lambda entry, now: now - from_unix_milliseconds(entry.at) >= RETENTION,
     ),
     references=NotIndexed("Only clusters with nodes of format 16 have these records"),
-    writes=Writes.DEFERRED,
+    allows_batches=True,
     first_format=formats.COLLECTIONS,
 )
 
@@ -195,13 +196,19 @@ class ApprovalStore:
             if request is not None:
                 yield request
 
-    def put_pending(self, request: ApprovalRequest) -> None:
-        """Share a pending request without waiting for storage. Raises NotLeader, NoQuorum."""
+    def put_pending(self, batch: WriteBatch, request: ApprovalRequest) -> None:
+        """Add a pending request to a batch. A repeated request is not published again. Raises NotLeader, NoQuorum."""
+        is_repeated = request == self.get_request(request.owner, request.issuer, request.name)
         if request.issuer == ALL_ISSUERS:
-            self._publish_legacy_request(request)
-            return
-        self._current.put(_build_request_key(request), request)
-        self._remove_legacy_request(request)  # the request with an issuer replaces it
+            if is_repeated:
+                batch.include(self._legacy, f"{request.owner}/{request.name}")
+            else:
+                self._publish_legacy_request(batch, request)
+        elif is_repeated:
+            batch.include(self._current, _build_request_key(request))
+        else:
+            batch.put(self._current, _build_request_key(request), request)
+            self._remove_legacy_request(batch, request)  # the request with an issuer replaces it
 
     async def store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
         """Bring a request up to date with storage, then store and return the result of `decide`."""
@@ -218,15 +225,17 @@ class ApprovalStore:
 
     async def _store_legacy_decision(self, request: ApprovalRequest) -> None:
         await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
-        if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
-            self._remove_legacy_request(request)
-        else:
-            self._publish_legacy_request(request)
+        async with write_batch() as batch:
+            if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
+                self._remove_legacy_request(batch, request)
+            else:
+                self._publish_legacy_request(batch, request)
 
     async def remove(self, request: ApprovalRequest) -> None:
         """Remove a request. A name in the team's approved names stays there."""
         if request.issuer == ALL_ISSUERS:
-            self._remove_legacy_request(request)
+            async with write_batch() as batch:
+                self._remove_legacy_request(batch, request)
         else:
             await self._current.delete(_build_request_key(request))
 
@@ -256,7 +265,7 @@ class ApprovalStore:
             return request.with_decision(request.teams, ApprovalStatus.DENIED, by=entry.refused_by, at=entry.at)
         return request
 
-    def _publish_legacy_request(self, request: ApprovalRequest) -> None:
+    def _publish_legacy_request(self, batch: WriteBatch, request: ApprovalRequest) -> None:
         entry = LegacyApprovalEntry(
             by=request.requested_by,
             at=request.changed_at,
@@ -264,12 +273,12 @@ class ApprovalStore:
             person=next((person for person in request.applicants if person != request.requested_by), ""),
             request=request,
         )
-        self._legacy.put(f"{request.owner}/{request.name}", entry)
+        batch.put(self._legacy, f"{request.owner}/{request.name}", entry)
 
-    def _remove_legacy_request(self, request: ApprovalRequest) -> None:
+    def _remove_legacy_request(self, batch: WriteBatch, request: ApprovalRequest) -> None:
         key = f"{request.owner}/{request.name}"
         if self._legacy.table.get(key) is not None:
-            self._legacy.remove(key)
+            batch.remove(self._legacy, key)
 
     async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:
         def update_approved_names(team: Team) -> Team:

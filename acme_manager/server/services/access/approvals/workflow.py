@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from operator import attrgetter
 
 import trio
@@ -34,10 +35,12 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.access.approval_requests import ApprovalRequestDue
 from acme_manager.server.services.access.approvals.pending import PendingApprovalIndex
 from acme_manager.server.services.access.approvals.store import APPROVALS, ApprovalStore
 from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.users.store import UserDirectory
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
@@ -97,8 +100,8 @@ class Approvals:
     def require_approval(self, requested: Certificate, *, requester: Token | None = None) -> None:
         """Raise ApprovalRequired if a name of the certificate still needs approval.
 
-        With `requester` (the caller's token), send the approval requests and raise ApprovalPending instead; only
-        the leader can do that. Raises NameNotAllowed if a name was denied, or the owner has too many open requests.
+        With `requester` (the caller's token), the error is an ApprovalRequestDue, for `sending_approval_requests`.
+        Raises NameNotAllowed if a name was denied.
         """
         owner = requested.owner
         missing = self.find_unapproved_names(
@@ -114,17 +117,24 @@ class Approvals:
             f"{format_truncated_name_list(names)} {'is' if len(names) == 1 else 'are'} protected by "
             f"{self._describe_teams(teams)}"
         )
+        refusal = f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}'"
         if requester is None:
-            raise ApprovalRequired(
-                f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}'"
-                f"{REQUEST_APPROVAL_HINT}",
-                names[0],
-            )
+            raise ApprovalRequired(refusal + REQUEST_APPROVAL_HINT, names[0])
+        raise ApprovalRequestDue(
+            refusal, names[0], partial(self._send_requests, requested, names, requester, protection)
+        )
+
+    async def _send_requests(
+        self, requested: Certificate, names: Sequence[str], requester: Token, protection: str
+    ) -> ApprovalPending:
+        """Store approval requests, and return the requester's answer. Raises NameNotAllowed if too many are open."""
+        owner = requested.owner
         issuer = requested.issuer if self._deps.ring.get_data_format() >= formats.APPROVALS else ALL_ISSUERS
         new_names = [name for name in names if not self._is_pending(owner, issuer, name)]
         self._check_open_request_limit(owner, new_names)
-        requests = [self._submit_request(owner, issuer, name, requester) for name in names]
-        raise ApprovalPending(
+        async with write_batch() as batch:
+            requests = [self._submit_request(batch, owner, issuer, name, requester) for name in names]
+        return ApprovalPending(
             f"pending approval: {protection}. An approval request was sent; repeat this request once it is approved",
             names[0],
             ids=[request.id for request in requests],
@@ -198,7 +208,7 @@ class Approvals:
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
         """Add a purpose to pending requests that have none."""
-        async with self._lock:
+        async with self._lock, write_batch() as batch:
             for request in list(self._store.iter_requests(owner)):
                 if (
                     purpose
@@ -206,7 +216,7 @@ class Approvals:
                     and request.status is ApprovalStatus.PENDING
                     and not request.purpose
                 ):
-                    self._store.put_pending(replace(request, purpose=purpose))
+                    self._store.put_pending(batch, replace(request, purpose=purpose))
 
     async def approve(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Approve a pending or denied request for the participant's team. An administrator approves for all teams.
@@ -341,7 +351,9 @@ class Approvals:
                 new_names[0],
             )
 
-    def _submit_request(self, owner: str, issuer: str, name: str, requester: Token) -> ApprovalRequest:
+    def _submit_request(
+        self, batch: WriteBatch, owner: str, issuer: str, name: str, requester: Token
+    ) -> ApprovalRequest:
         """Create a pending request, or add the caller to the applicants of the existing one."""
         stored = self._store.get_request(owner, issuer, name)
         if stored is not None and self._is_pending(owner, issuer, name):
@@ -365,8 +377,7 @@ class Approvals:
         applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, *identities)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
-        if request != stored:
-            self._store.put_pending(request)
+        self._store.put_pending(batch, request)
         return request
 
     def _add_decision(

@@ -3,6 +3,7 @@
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.access.token import Scope
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import write_batch
 from tests.fakes.dns import MemoryLookup
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, Buyer, open_buyer
@@ -35,6 +36,7 @@ async def test_compromised_key_cannot_be_confirmed():
         stored = await services.certificates.actions.request(
             ALICE, certificate_params(name="shop", csr=OWN_CSR, **NAMES)
         )
-        RevokedSerials(buyer.api.harness.base).record_leaked_key(stored)
+        async with write_batch() as batch:
+            RevokedSerials(buyer.api.harness.base).record_leaked_key(batch, stored)
         assert await list_failed_checks(buyer, preflight=False) == {"version"}
         await buyer.send("POST", "certificate/renew", 400, name="shop", allow_in_use=True)

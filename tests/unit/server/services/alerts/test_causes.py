@@ -280,7 +280,7 @@ async def test_corrected_dns_credentials_retry_the_replacement_of_an_exposed_key
         publish(api, "a.example.com", "credentials", dns_challenge="corp")
         api.services.issuer_settings.dns_status.record_test(credentials, "example.com", "BADSIG")
         assert await list_subjects(api, "alice") == [["a.example.com"]]
-        api.services.issuer_settings.dns_status.forget("corp")
+        await api.services.issuer_settings.dns_status.forget("corp")
         (alert,) = await send(api, "GET /alerts", 200)
         assert "no longer detected" in alert["remedy"]
         assert not await list_awaiting_retry(api)

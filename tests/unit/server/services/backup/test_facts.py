@@ -25,6 +25,7 @@ from acme_manager.server.services.backup.restore_record import (
     record_restore_under_running_nodes,
 )
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.leader.token_reconciler import TokenReconciler
@@ -75,7 +76,8 @@ async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_r
         if is_row_cached:
             await buyer.send("GET", "certificates")
         until = services.clock.now().replace(year=2100)
-        RevokedSerials(buyer.api.harness.base).record_serial(issued["serial"], "test", until)
+        async with write_batch() as batch:
+            RevokedSerials(buyer.api.harness.base).record_serial(batch, issued["serial"], "test", until)
         [certificate] = await buyer.send("GET", "certificates")
         assert (certificate["status"], certificate["health"]["level"]) == ("revoked", "outage")
 

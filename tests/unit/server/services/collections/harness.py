@@ -13,6 +13,7 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import StaleVersion, StorageUnavailable
 from acme_manager.common.storage import keys
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from tests.fakes.single_node import SingleNode
@@ -114,6 +115,10 @@ class Node:
         await self.deps.access_changes.restore(changes)
         self.deps.state.announce_load_complete(self.cluster.get_latest_stamp())
         return self
+
+    async def save(self, key: str, entry: Any) -> None:
+        async with write_batch() as batch:
+            batch.put(self.collection, key, entry)
 
     def copy_map(self) -> dict[str, bytes]:
         return dict(self.cluster.items(""))

@@ -7,7 +7,15 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest, NotLeader, StateNotCurrent, StorageDenied, Unavailable
+from acme_manager.common.errors import (
+    Conflict,
+    InvalidRequest,
+    NotLeader,
+    OutcomeUnknown,
+    StateNotCurrent,
+    StorageDenied,
+    Unavailable,
+)
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.cluster import formats
@@ -28,7 +36,7 @@ def storage():
 
 
 async def test_shards_grow_and_a_failover_does_not_read_them_all(storage):
-    notes = declare_notes(layout=GrowingShards(max_bytes=1000), writes=Writes.DEFERRED)
+    notes = declare_notes(layout=GrowingShards(max_bytes=1000), allows_batches=True)
     node = await Node(notes, storage).lead()
     await node.collection.edit_many("abcde", lambda *_: Note(1))
     assert len(await storage.list(FOLDER)) == 1
@@ -89,15 +97,11 @@ async def test_unknown_fields_and_unreadable_neighbors_survive_an_edit(storage):
     assert not node.collection.is_complete
 
 
-async def test_damaged_record_of_facts_is_not_overwritten_and_fails_only_its_own_request(storage):
+async def test_damaged_record_of_facts_is_not_overwritten(storage):
     storage.seed(f"{FOLDER}/all", {"record": "{"})
-    node = await Node(declare_notes(OnRestore.MERGE, layout=ONE_RECORD, writes=Writes.DEFERRED), storage).lead()
-    counts_before = node.registry.count_changes()
-    node.collection.put("a", Note(1))
-    for _request in range(2):
-        with pytest.raises(Conflict):
-            await node.registry.flush_before_acknowledgement(counts_before)
-    await node.registry.flush_before_acknowledgement(node.registry.count_changes())
+    node = await Node(declare_notes(OnRestore.MERGE, layout=ONE_RECORD, allows_batches=True), storage).lead()
+    with pytest.raises(OutcomeUnknown):
+        await node.save("a", Note(1))
     assert (await storage.get(f"{FOLDER}/all")).version == 1
 
 
@@ -150,7 +154,7 @@ async def test_secrets_stay_out_of_the_map_and_the_history(storage):
     storage.faults = ["lost response"]
     with suppress(Unavailable):
         await node.collection.delete("a")
-    async with run_in_background(node.registry.flush_continuously):
+    async with run_in_background(node.registry.retry_failed_writes):
         await trio.testing.wait_all_tasks_blocked()
     assert "hunter2" not in str(storage.take_snapshot())
     assert not node.collection.table
@@ -168,11 +172,11 @@ async def test_only_expiry_removes_a_fact_and_its_tombstone_is_purged_later(stor
 
 
 async def test_entries_wait_in_the_map_until_all_nodes_are_upgraded(storage, monkeypatch):
-    node = Node(declare_notes(layout=GrowingShards(), writes=Writes.DEFERRED), storage, {"note/a": b'{"number":1}'})
+    node = Node(declare_notes(layout=GrowingShards(), allows_batches=True), storage, {"note/a": b'{"number":1}'})
     with monkeypatch.context() as patch:
         patch.setattr(node.cluster, "get_data_format", lambda: formats.COLLECTIONS - 1)
         await node.lead()
-        node.collection.put("b", Note(2))
+        await node.save("b", Note(2))
         await node.registry.catch_up()
         assert not await storage.list(FOLDER)
     await node.registry.catch_up()
@@ -191,15 +195,13 @@ async def test_new_leader_keeps_unsaved_observations_and_stores_no_heartbeat(sto
 
 
 async def test_put_during_a_flush_is_stored_by_the_next_flush(storage):
-    node = await Node(declare_notes(writes=Writes.DEFERRED, merge=None), storage).lead()
+    node = await Node(declare_notes(allows_batches=True, merge=None), storage).lead()
     for delay in range(15):
-        node.collection.put("a", Note(delay))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(node.registry.flush_before_acknowledgement)
-            for _ in range(delay):
+            nursery.start_soon(node.save, "a", Note(delay))
+            for _ in range(delay + 2):  # the first batch needs up to two rounds to start
                 await trio.lowlevel.checkpoint()
-            node.collection.put("a", Note(delay, "later"))
-        await node.registry.flush_before_acknowledgement()
+            await node.save("a", Note(delay, "later"))
         assert await node.collection.stored.read("a") == Note(delay, "later")
 
 

@@ -11,6 +11,7 @@ import pytest
 from acme_manager.common.errors import Unavailable
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.server.services.collections import registry
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import ShareRevisions, Writes
 from tests.unit.server.services.collections.all_samples import SAMPLES
@@ -54,15 +55,15 @@ class Scenario:
         collection = self.node.collection
         writes = self.declaration.writes
         # Observations are not logged, so the next leader can't stop their late writes.
-        may_defer = writes is Writes.DEFERRED or (writes is Writes.PERIODIC and fault != "late")
-        if not may_defer or self.random.random() < 0.5:
+        may_publish_first = self.declaration.allows_batches or (writes is Writes.PERIODIC and fault != "late")
+        if not may_publish_first or self.random.random() < 0.5:
             await collection.edit(key, lambda _: entry)
             return
-        if entry is None:
-            collection.remove(key)
-        else:
-            collection.put(key, entry)
-        await (collection.flush() if writes is Writes.PERIODIC else self.node.registry.flush_before_acknowledgement())
+        async with write_batch() as batch:
+            if entry is None:
+                batch.remove(collection, key)
+            else:
+                batch.put(collection, key, entry)
 
     async def survive(self, fault: str, event: str) -> None:
         old_gossip = self.node.copy_map()
@@ -166,8 +167,8 @@ async def test_no_write_shrinks_a_fact(sample: Sample) -> None:
     await collection.edit(key, lambda _: sample.make(key, 2))
     await collection.edit(key, lambda _: sample.make(key, 1))
     assert await collection.stored.read(key) == sample.make(key, 2)
-    if sample.declaration.writes is not Writes.IMMEDIATE:
-        collection.put(key, sample.make(key, 4))
-        collection.put(key, sample.make(key, 3))
-        await collection.flush()
+    if sample.declaration.may_be_ahead_of_storage:
+        async with write_batch() as batch:
+            batch.put(collection, key, sample.make(key, 4))
+            batch.put(collection, key, sample.make(key, 3))
         assert await collection.stored.read(key) == sample.make(key, 4)

@@ -2,17 +2,17 @@
 
 import pytest
 
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import OutcomeUnknown
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.server.services.collections.damage import list_damaged_paths
 from acme_manager.server.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
 from tests.unit.server.services.collections.harness import FaultyStorage, Node, Note, declare_notes
 
-FACTS = declare_notes(OnRestore.MERGE, layout=GrowingShards(max_bytes=20), writes=Writes.DEFERRED)
+FACTS = declare_notes(OnRestore.MERGE, layout=GrowingShards(max_bytes=20), allows_batches=True)
 SECRETS = declare_notes(sharing=ShareRevisions("note/revisions"), has_secrets=True)
 OBSERVATIONS = declare_notes(writes=Writes.PERIODIC)
-MARKERS = declare_notes(layout=GrowingShards(), writes=Writes.DEFERRED)
+MARKERS = declare_notes(layout=GrowingShards(), allows_batches=True)
 
 
 async def start_with_damage(declaration):
@@ -46,8 +46,7 @@ async def test_damage_is_reported_until_a_change_replaces_it(declaration, action
     elif action == "delete":
         await node.collection.delete("a")
     else:
-        node.collection.put("a", Note(2))
-        await node.collection.flush()
+        await node.save("a", Note(2))
     assert (await node.collection.stored.read("a") is None) == (action == "delete")
     assert not list_damaged_paths(node.cluster)
     assert node.collection.is_complete
@@ -56,9 +55,8 @@ async def test_damage_is_reported_until_a_change_replaces_it(declaration, action
 async def test_lost_facts_are_reported_until_their_record_is_restored():
     _, storage, path = await start_with_damage(FACTS)
     node = await Node(FACTS, storage).lead()
-    node.collection.put("c", Note(1))
-    with pytest.raises(Conflict, match="can't be read"):
-        await node.collection.flush()
+    with pytest.raises(OutcomeUnknown, match="can't be read"):
+        await node.save("c", Note(1))
     node = await Node(FACTS, storage, node.copy_map()).lead()
     assert list_damaged_paths(node.cluster) == [path]
     await storage.put(path, (await storage.get(path, 1)).value, expected=(await storage.get(path)).version)

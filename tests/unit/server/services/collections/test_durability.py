@@ -3,15 +3,16 @@
 import pytest
 import trio
 
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import OutcomeUnknown
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.common.util.concurrency import run_in_background
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
 from tests.unit.server.services.collections.harness import FaultyStorage, Node, Note, declare_notes
 
 FOLDER = "certificates/.acme-manager/notes"
-FACTS = declare_notes(OnRestore.MERGE, layout=GrowingShards(max_bytes=100), writes=Writes.DEFERRED)
+FACTS = declare_notes(OnRestore.MERGE, layout=GrowingShards(max_bytes=100), allows_batches=True)
 
 
 @pytest.fixture
@@ -19,15 +20,44 @@ def storage():
     return FaultyStorage()
 
 
-async def test_background_flush_does_not_hide_a_failed_write_from_the_request(storage):
+async def test_background_retry_does_not_hide_a_failed_write_from_the_request(storage):
     storage.seed(f"{FOLDER}/s", {"entries": "x"})
     node = await Node(FACTS, storage).lead()
-    async with run_in_background(node.registry.flush_continuously):
-        node.collection.put("a", Note(1))
-        await trio.testing.wait_all_tasks_blocked()
+    async with run_in_background(node.registry.retry_failed_writes):
         for _request in range(2):
-            with pytest.raises(Conflict):
-                await node.registry.flush_before_acknowledgement()
+            with pytest.raises(OutcomeUnknown):
+                await node.save("a", Note(1))
+            await trio.testing.wait_all_tasks_blocked()
+
+
+async def test_fact_can_not_be_written_without_waiting(storage):
+    node = await Node(FACTS, storage).lead()
+    with pytest.raises(ValueError, match="not observations"):
+        node.collection.put("a", Note(1))
+
+
+async def test_concurrent_batches_share_their_writes(storage):
+    node = await Node(declare_notes(OnRestore.MERGE, layout=GrowingShards(), allows_batches=True), storage).lead()
+    async with trio.open_nursery() as nursery:
+        for number in range(100):
+            nursery.start_soon(node.save, str(number), Note(1))
+    assert len((await node.collection.stored.read_all()).entries) == 100
+    assert (await storage.get(f"{FOLDER}/s")).version <= 2
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_failed_batch_takes_effect_and_is_stored_later(storage, autojump_clock, is_cancelled):
+    node = await Node(FACTS, storage).lead()
+    storage.faults = ["refused"] * 3
+    with trio.CancelScope() as scope:
+        async with write_batch(is_best_effort=True) as batch:
+            batch.put(node.collection, "a", Note(1))
+            if is_cancelled:
+                scope.cancel()
+    assert node.collection.table.get("a") == Note(1)
+    with trio.move_on_after(5):
+        await node.registry.retry_failed_writes()
+    assert await node.collection.stored.read("a") == Note(1)
 
 
 async def test_facts_outlive_their_split_marker(storage):
@@ -43,9 +73,9 @@ async def test_facts_outlive_their_split_marker(storage):
     assert node.collection.is_complete
 
 
-@pytest.mark.parametrize("writes", [Writes.DEFERRED, Writes.PERIODIC])
+@pytest.mark.parametrize("writes", Writes)
 async def test_entry_that_the_previous_leader_purged_stays_deleted(storage, writes):
-    notes = declare_notes(writes=writes)
+    notes = declare_notes(writes=writes, allows_batches=True)
     node = await Node(notes, storage).lead()
     await node.collection.edit("a", lambda _: Note(1))
     async with node.deps.access_changes.record_change("note/a", f"{FOLDER}/a"):

@@ -8,10 +8,11 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.common.errors import StorageUnavailable
+from acme_manager.common.errors import OutcomeUnknown, StorageUnavailable
 from acme_manager.server.services.backup.restore_record import HELD_NAMES
 from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS, REVOKED_SERIALS
 from acme_manager.server.services.collections import kept_entries
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.damage import list_damaged_paths
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.collections.offline import OfflineCollection
@@ -57,12 +58,11 @@ class Leader(Node):
 
     async def change(self, name):
         """Replace a decision and add a fact, and return the acknowledged entries."""
-        self.collection.remove(name)
-        self.collection.put(f"new-{name}", [name])
-        self.facts.put(name, int(EXPIRY))
-        entries = self.entries
-        await self.registry.flush_before_acknowledgement()
-        return entries
+        async with write_batch() as batch:
+            batch.remove(self.collection, name)
+            batch.put(self.collection, f"new-{name}", [name])
+            batch.put(self.facts, name, int(EXPIRY))
+            return self.entries
 
 
 @pytest.fixture
@@ -196,7 +196,7 @@ async def test_full_record_keeps_compromised_keys_and_the_move_keeps_everything(
     leader = await Leader(storage, data_format).lead()
     for number in range(key_count):
         storage.faults = ["ok"] * (number % 3) + ["refused"]
-        with suppress(StorageUnavailable):
+        with suppress(OutcomeUnknown):
             await leader.change(str(number))
     storage.faults = []
     await leader.registry.flush()

@@ -25,6 +25,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import write_batch
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.services.endpoints.monitoring import (
@@ -397,7 +398,8 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
         assert await monitor.run_checks() == HEALTHY
         served_key = extract_leaf_public_key(str(monitor.network.servers["127.0.0.1"]))
-        RevokedSerials(monitor.api.harness.base).record_leaked_key_hash(hash_public_key(served_key))
+        async with write_batch() as batch:
+            RevokedSerials(monitor.api.harness.base).record_leaked_key_hash(batch, hash_public_key(served_key))
         assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 

@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.keys import extract_csr_public_key, key_to
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store import pending_csrs
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.collections.batch import write_batch
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -353,7 +354,8 @@ async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatc
         monkeypatch.setattr(services.issuers, "is_private_ca", lambda name: name == "test")
         leaf = sign_csr(await buyer.get_csr(**NAMES))
         serial = f"{x509.load_pem_x509_certificate(leaf).serial_number:x}"
-        RevokedSerials(buyer.api.harness.base).record_serial(serial, "test", EXPIRY)
+        async with write_batch() as batch:
+            RevokedSerials(buyer.api.harness.base).record_serial(batch, serial, "test", EXPIRY)
         problem = await buyer.upload(leaf, CA_BUNDLE, status=400, allow_in_use=True)
         assert "has revoked this certificate" in problem["detail"]
 

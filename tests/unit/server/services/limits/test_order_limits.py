@@ -38,10 +38,10 @@ class _Setting:
     def limits(self) -> OrderRateLimiter:
         return self.harness.rate_limits
 
-    def order(
+    async def order(
         self, certificate: Certificate = CERTIFICATE, fails: Exception | None = None, *, placed: bool = True
     ) -> None:
-        with self.limits.counting_order(ALICE, certificate):
+        async with self.limits.counting_order(ALICE, certificate):
             if placed:
                 self.harness.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
             if fails is not None:
@@ -60,22 +60,22 @@ async def _setting(common: CommonConfig = LIMITED) -> AsyncIterator[_Setting]:
 
 async def test_one_order_too_many_is_refused_until_the_window_ends() -> None:
     async with _setting() as at:
-        at.order()
+        await at.order()
         at.clock.at += timedelta(seconds=3599.5)
         with pytest.raises(RateLimited, match=r"^rate limit exceeded, retry after 1s$") as refused:
-            at.order()
+            await at.order()
         assert refused.value.retry_after == 1
         labels = {"issuer": "test", "owner": "alice", "operation": "create"}
         assert at.harness.registry.get_sample_value("acme_manager_rate_limit_blocked_total", labels) == 1
         at.clock.at += timedelta(seconds=1)
-        at.order()
+        await at.order()
         assert at.counts() == [1]
 
 
 async def test_nothing_is_counted_while_limits_are_off() -> None:
     async with _setting(CommonConfig()) as at:
         for _ in range(3):
-            at.order()
+            await at.order()
         assert at.counts() == []
 
 
@@ -87,11 +87,11 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
             replace(CERTIFICATE, domain="b.example"),
             replace(CERTIFICATE, owner="bob"),
         ):
-            at.order(certificate)
+            await at.order(certificate)
         assert at.counts() == [1, 1, 1, 1]
         assert len(at.limits.list(CertificateAccessFilter("alice"))) == 3
         with pytest.raises(RateLimited):
-            at.order(replace(CERTIFICATE, name="n", domain="c.example"))
+            await at.order(replace(CERTIFICATE, name="n", domain="c.example"))
 
 
 @pytest.mark.parametrize(
@@ -107,43 +107,43 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
 async def test_order_that_the_ca_never_accepted_is_not_counted(error: Exception) -> None:
     async with _setting() as at:
         with pytest.raises(type(error)):
-            at.order(fails=error, placed=False)
+            await at.order(fails=error, placed=False)
         assert at.counts() == []
-        at.order()
+        await at.order()
 
 
 @pytest.mark.parametrize("error", [IssuerUnavailable("no certificate yet"), IssuanceFailed("invalid", REJECTION)])
 async def test_order_that_the_ca_accepted_is_counted_regardless_of_outcome(error: Exception) -> None:
     async with _setting() as at:
         with pytest.raises(type(error)):
-            at.order(fails=error, placed=True)
+            await at.order(fails=error, placed=True)
         assert at.counts() == [1]
         with pytest.raises(RateLimited):
-            at.order()
+            await at.order()
 
 
 async def test_concurrent_requests_cannot_both_take_the_last_slot() -> None:
     async with _setting() as at, _never_placed(at):
         with pytest.raises(RateLimited):
-            at.order()
+            await at.order()
     assert at.counts() == []
 
 
 @asynccontextmanager
 async def _never_placed(at: _Setting) -> AsyncIterator[None]:
-    with at.limits.counting_order(ALICE, CERTIFICATE):
+    async with at.limits.counting_order(ALICE, CERTIFICATE):
         yield
 
 
 async def test_released_slot_does_not_affect_other_requests_or_later_windows() -> None:
     async with _setting(attrs.evolve(LIMITED, rate_limit_max_requests=2)) as at:
-        at.order()
+        await at.order()
         async with _never_placed(at):
             pass
         assert at.counts() == [1]
         async with _never_placed(at):
             at.clock.at += timedelta(hours=2)
-            at.order()
+            await at.order()
         assert at.counts() == [1]
 
 
@@ -151,14 +151,12 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
     async with _setting() as at:
         caller = attrs.evolve(ALICE, rate_limit_window="24h", rate_limit_max_requests=2)
         for _ in range(2):
-            with at.limits.counting_order(caller, CERTIFICATE):
+            async with at.limits.counting_order(caller, CERTIFICATE):
                 at.harness.progress.publish_step(CERTIFICATE.id, IssuanceStep.PRESENTED)
             at.clock.at += timedelta(hours=2)
-        with (
-            pytest.raises(RateLimited, match="retry after 72000s"),
-            at.limits.counting_order(caller, CERTIFICATE),
-        ):
-            pass
+        with pytest.raises(RateLimited, match="retry after 72000s"):
+            async with at.limits.counting_order(caller, CERTIFICATE):
+                pass
 
 
 async def test_slot_stays_taken_if_the_node_loses_leadership() -> None:
@@ -172,8 +170,8 @@ async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
     async with _setting() as at:
         at.harness.state.tokens.publish("slow", attrs.evolve(ALICE, id="slow", rate_limit_window="24h"))
         at.harness.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
-        at.order()
-        at.order(replace(CERTIFICATE, owner="bob"))
+        await at.order()
+        await at.order(replace(CERTIFICATE, owner="bob"))
         for hours, left in ((0.5, ["alice", "bob"]), (1, ["alice"]), (23, [])):
             at.clock.at += timedelta(hours=hours)
             await at.limits.remove_expired_counts()
@@ -186,7 +184,7 @@ async def test_unreadable_count_is_ignored(value: bytes) -> None:
     async with _setting() as at:
         at.harness.cluster.put("ratelimit/alice/test/example.com", value)
         assert at.counts() == []
-        at.order()
+        await at.order()
         assert at.counts() == [1]
 
 
@@ -194,7 +192,7 @@ async def test_rollback_under_running_nodes_does_not_reset_the_limit() -> None:
     async with _setting() as setting:
         harness = setting.harness
         folder = "certificates/.acme-manager/order-counts"
-        setting.order()
+        await setting.order()
         await harness.base.collections.flush()
         (path,) = await harness.storage.list(folder)
         await harness.storage.purge(path)
@@ -202,4 +200,4 @@ async def test_rollback_under_running_nodes_does_not_reset_the_limit() -> None:
         await harness.base.collections.reconcile(after_rollback=True)
         assert await harness.storage.list(folder)
         with pytest.raises(RateLimited):
-            setting.order()
+            await setting.order()

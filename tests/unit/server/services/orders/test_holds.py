@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.certificate import stored_certificate_to_j
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import OperationParams
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.issuers.ca_identity import identify_ca
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, open_harness
@@ -148,7 +149,8 @@ async def test_fallback_is_preferred_to_a_bad_chain_and_a_bad_chain_to_a_leaked_
     async with open_harness(ca=FaultyCa(), fallback={"second": second}) as harness:
         first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
-            harness.issuing.version_checker.revoked.record_leaked_key(first)
+            async with write_batch() as batch:
+                harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
         harness.ca.fault = "no chain"
         second.fault = fallback_fault
         assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == issuer
@@ -163,7 +165,8 @@ async def test_stuck_order_fails_over_early_only_if_it_is_urgent(autojump_clock,
     async with open_harness(ca=FaultyCa(), fallback={"second": FaultyCa()}) as harness:
         first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
-            harness.issuing.version_checker.revoked.record_leaked_key(first)
+            async with write_batch() as batch:
+                harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
         monkeypatch.setattr(harness.ca, "download_certificate", fail_download)
         with pytest.raises(OrderInProgress):
             await harness.certificates.renew_for_administrator(SHOP)
@@ -182,7 +185,8 @@ async def test_bulk_preview_names_a_compromised_key_and_a_changed_ca(autojump_cl
     async with open_renewing() as renewing:
         harness = renewing.harness
         first = await harness.certificates.request(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
-        harness.issuing.version_checker.revoked.record_leaked_key(first)
+        async with write_batch() as batch:
+            harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
         reconfigure(harness, "test", ca_dir_url=STAGING_URL)
         await trio.sleep(1)
         preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))

@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.keys import encode_public_key_info, key_to
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import AutomationParams, ImportOptions
 from acme_manager.domain.request_bodies import RenewParams, RevocationReason
+from acme_manager.server.services.collections.batch import WriteBatch
 from acme_manager.server.services.imports.uploads import UploadedFile
 from acme_manager.server.services.orders.changes import build_reissue_request
 from acme_manager.server.services.orders.records import OrderRecord
@@ -103,7 +104,7 @@ class Ways:
         self.harness.ca.fault = fault
         if fault == "compromised key":
             self.harness.issuing.version_checker.revoked.record_leaked_key_hash(
-                hash_public_key(encode_public_key_info(LEAF_KEY))
+                WriteBatch(), hash_public_key(encode_public_key_info(LEAF_KEY))
             )
         elif fault == "name in use":
             installed = InstalledCertificate(name="shop", fingerprint="lost", extra_names="api.example.com")

@@ -19,6 +19,7 @@ from acme_manager.common.ports.issuance import RenewalInfo
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.renewal.crls import CrlRevocationChecker
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.services.bulk_operations.harness import open_operating
@@ -59,7 +60,8 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
             assert fetched == [f"test {URL}"]  # once for both
             assert renewing.harness.state.renewals.get(first.certificate.key) is None
             revoked.append(first.cert)
-            crls.revoked.record_revocation(first)  # by a leader that died before it could delete or mark it
+            async with write_batch() as batch:
+                crls.revoked.record_revocation(batch, first)  # by a leader that died before it could delete or mark it
             await trio.sleep(DAY)
         present = await certificates.get(first.certificate.id)
         assert (present.certificate.renewal_count, present.cert) != (0, first.cert)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -9,9 +10,11 @@ from typing import Any
 
 import pytest
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 from trio.testing import MockClock
 
-from acme_manager.common.errors import IssuerUnavailable, StorageDenied, StorageUnavailable
+from acme_manager.common.errors import IssuerUnavailable, NewKeyRequired, StorageDenied, StorageUnavailable
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.request_bodies import RevocationReason
@@ -25,7 +28,7 @@ Versions = Sequence[StoredCertificate]
 
 
 class CrashingStorage(MemoryStorage):
-    """Keeps what a crash would leave after each write, once the CA has revoked a certificate."""
+    """Keeps what a crash would leave after each write, once the CA has replaced or revoked a certificate."""
 
     def __init__(self, ca: MemoryCa, denied_kind: keys.RecordKind | None) -> None:
         super().__init__(FixedClock())
@@ -43,9 +46,17 @@ class CrashingStorage(MemoryStorage):
         self.keep_remains()
 
     def keep_remains(self) -> None:
-        if self.ca.revoked and not (self.remains and self.remains[-1]._histories == self._histories):
+        has_begun = self.ca.revoked or len(self.ca.issued) > 2  # the test starts with two versions
+        if has_begun and not (self.remains and self.remains[-1]._histories == self._histories):
             self.remains.append(MemoryStorage(FixedClock()))
             self.remains[-1]._histories = copy.deepcopy(self._histories)
+
+
+def build_csr_with_key_of(version: StoredCertificate) -> str:
+    key = serialization.load_pem_private_key(version.private_key.encode(), None)
+    subject = x509.Name.from_rfc4514_string("CN=other.example.com")
+    csr = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, hashes.SHA256())
+    return base64.b64encode(csr.public_bytes(serialization.Encoding.PEM)).decode()
 
 
 async def replace_key(harness: Harness, versions: Versions) -> Versions:
@@ -107,3 +118,6 @@ async def test_revocation_facts_survive_a_crash_after_any_write(
             for version in revoked:
                 assert successor.removal.revocations.revoker.revoked.has_leaked_key(version), crash_point
                 assert successor.state.serials.look_up(version.certificate).is_revoked, crash_point
+                params = certificate_params(domain="other.example.com", csr=build_csr_with_key_of(version))
+                with pytest.raises(NewKeyRequired):
+                    await successor.certificates.request(ALICE, params)

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from acme_manager.server.services.collections.batch import write_batch
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 
 
@@ -26,7 +27,8 @@ async def test_each_trace_of_a_revocation_applies_only_to_its_version(trace: str
             window = AriRenewalWindow(start=at, end=at + timedelta(seconds=1), revoked=True)
             harness.state.publish_renewal_state(certificate.key, RenewalState(leaf=certificate.fingerprint, ari=window))
         else:
-            harness.removal.revocations.versions.revoked.record_revocation(stored)
+            async with write_batch() as batch:
+                harness.removal.revocations.versions.revoked.record_revocation(batch, stored)
         assert harness.state.serials.look_up(certificate).is_revoked
         assert not harness.state.serials.look_up(other_version).is_revoked
         versions = harness.removal.revocations.versions

@@ -16,6 +16,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.approvals import workflow as approvals_module
+from acme_manager.server.services.access.approvals.store import APPROVALS
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -295,8 +296,14 @@ async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch)
         await approvals.approve(request_id, member_of("pay"))
         await ask(harness)
         await approvals.approve(request_id, member_of("security"))
-        await harness.services.store_shared_changes({})
         assert teams.get_team("alice").agreed == (NAME,)
         assert not harness.cluster.items("approval/")
         await teams.save_team("alice", Team())
         assert statuses(harness) == {}
+
+
+async def test_request_is_stored_before_the_requester_is_told():
+    async with open_harness() as harness:
+        await harness.services.access.teams.save_team("pay", PROTECTING)
+        request_id = await ask(harness)
+        assert await harness.base.collections.open(APPROVALS).stored.read(f"alice/{request_id}")

@@ -26,7 +26,8 @@ SAMPLES = [
         make_sample(writes.name, layout, rule, writes=writes)
         for layout, rule, writes in product(LAYOUTS, RULES, Writes)
     ),
-    *(make_sample("unmerged", layout, OnRestore.KEEP, writes=Writes.DEFERRED, merge=None) for layout in LAYOUTS),
+    *(make_sample("batches", layout, rule, allows_batches=True) for layout, rule in product(LAYOUTS, RULES)),
+    *(make_sample("unmerged", layout, OnRestore.KEEP, allows_batches=True, merge=None) for layout in LAYOUTS),
     *(make_sample("unshared", layout, OnRestore.REVERT, sharing=None) for layout in LAYOUTS),
     *(make_sample("revisions", RecordPerKey(), rule, **SECRET) for rule in (OnRestore.KEEP, OnRestore.REVIEW)),
     Sample(declare_notes(title="single-secret", kind=RecordKind("notes", OnRestore.KEEP), **SECRET), make_note, [""]),

@@ -1,5 +1,7 @@
 """The kinds that formats below 27 have in `kept-entries`."""
 
+from datetime import timedelta
+
 from acme_manager.domain.discovery.discovered import DiscoveryIgnoreRule
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import PENDING_ACME_ACCOUNTS, PendingAccount
@@ -23,11 +25,13 @@ def make_expiry(_key, number):
 
 
 def make_dns_result(key, number):
-    return dns_status.DnsCredentialsTest(ok=False, at=NOW, domain=key, error=str(number))
+    return dns_status.DnsCredentialsTest(ok=False, at=NOW + timedelta(seconds=number), domain=key, error=str(number))
 
 
 def make_dns_failure(key, number):
-    return dns_status.DnsCredentialsStatus(ok=False, at=NOW, domain=key, error=str(number), source="test")
+    return dns_status.DnsCredentialsStatus(
+        ok=False, at=NOW + timedelta(seconds=number), domain=key, error=str(number), source="test"
+    )
 
 
 def make_usage(key, number):
