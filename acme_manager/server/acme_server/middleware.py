@@ -293,7 +293,7 @@ def _build_problem_response(problem: AcmeProblem) -> Response:
     document = msgspec.to_builtins(StoredAcmeProblem.from_problem(problem))
     request.failure = document["detail"]
     if problem.type == "badNonce":  # clients retry automatically, so this needs no audit entry
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     else:
         document["detail"] += f" (request {request.request_id})"  # lets an administrator find the log entry
     response = Response(

@@ -212,7 +212,7 @@ async def register_account(request: VerifiedAcmeRequest) -> Response:
         http_request.set_audit_subject(Ref(kind=ObjectKind.ACME_ACCOUNT, name=account.id))
     http_request.is_open_to_anonymous = not account.token
     if not created:
-        http_request.audit_action = None
+        http_request.skip_audit_as_unchanged()
     document = dict(build_account_object(acme, account))
     binding = request.required_payload.get("externalAccountBinding")
     if binding:  # part of this response only (RFC 8555 section 7.3.4)
@@ -233,7 +233,7 @@ async def get_or_update_account(id: str) -> Response:
 
 @require_signature
 async def _read_account(request: VerifiedAcmeRequest, id: str) -> Response:
-    current_request().audit_action = None
+    current_request().skip_audit_as_unchanged()
     return _build_account_response(request, id)
 
 
@@ -371,16 +371,24 @@ async def _finalize_order_on_leader(request: VerifiedAcmeRequest, id: str) -> Re
     order = await current_acme_server().order_service.finalize_order(
         request.required_account, order, csr, address=describe_client_address()
     )
-    current_request().audit_action = None  # the response may wait for the CA, but the entry must precede the issuance
-    if not is_repeated:
-        current_services().audit.record_action(
-            action=FINALIZE_ORDER_ACTION,
-            subject=order.audit_subject,
-            status=200,
-            **order.audit_fields,
-            **build_audit_origin(current_request(), current_services()).to_entry_fields(),
-        )
+    if is_repeated:
+        current_request().skip_audit_as_unchanged()
+    else:
+        _audit_finalization(order)
     return _build_order_response(order)
+
+
+def _audit_finalization(order: AcmeOrder) -> None:
+    """Record the request now: the response may wait for the CA, but the entry must precede the issuance."""
+    request = current_request()
+    request.skip_audit_as_recorded()
+    current_services().audit.record_action(
+        action=FINALIZE_ORDER_ACTION,
+        subject=order.audit_subject,
+        status=200,
+        **order.audit_fields,
+        **build_audit_origin(request, current_services()).to_entry_fields(),
+    )
 
 
 async def _write_order_until_replicated(write: Callable[[], Awaitable[Response]], status: AcmeOrderStatus) -> Response:
@@ -537,21 +545,27 @@ async def get_challenge(request: VerifiedAcmeRequest, order_id: str, number: int
 @require_signature
 async def revoke_certificate(request: VerifiedAcmeRequest) -> Response:
     """Revoke a certificate, for an account or with the certificate's own key."""
-    http_request = current_request()
-
-    def audit_target(certificate_id: CertificateId, serial: str) -> None:
-        http_request.audit_detail = f"requested serial: {serial}"
-        if request.account is None:
-            http_request.actor = "holder of the certificate's private key"
-        if http_request.owner in {"", certificate_id.owner}:  # an owner must not learn the IDs of other owners
-            http_request.set_audit_subject(certificate_id)
-
     revoked = await current_acme_server().revocations.revoke_certificate(
-        request.required_payload, request.account, request.key, on_found=audit_target
+        request.required_payload, request.account, request.key, on_found=partial(_audit_revocation_attempt, request)
     )
-    http_request.set_audit_subject(CertificateId.from_key(revoked))
-    http_request.audit_detail = ""  # the revocation adds the serial number and the reason
+    _audit_completed_revocation(CertificateId.from_key(revoked))
     return Response(b"", 200)
+
+
+def _audit_revocation_attempt(request: VerifiedAcmeRequest, certificate_id: CertificateId, serial: str) -> None:
+    """Describe a revocation that may still be refused in the request's audit entry."""
+    http_request = current_request()
+    http_request.set_audit_detail(f"requested serial: {serial}")
+    if request.account is None:
+        http_request.actor = "holder of the certificate's private key"
+    if http_request.owner in {"", certificate_id.owner}:  # an owner must not learn the IDs of other owners
+        http_request.set_audit_subject(certificate_id)
+
+
+def _audit_completed_revocation(certificate_id: CertificateId) -> None:
+    """Replace the description of the attempt. The revocation itself adds the serial number and the reason."""
+    current_request().set_audit_subject(certificate_id)
+    current_request().set_audit_detail("")
 
 
 # --- everything else -------------------------------------------------------------------------------------------------

@@ -128,7 +128,7 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
 
     request.audit_detail = describe_list_change(params.add, params.remove)
     if params.preview:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     result = await services.metadata_changes.change_labels(params, audit_change)
     request.audit_detail += f"; changed: {result.changed} of {result.selected} selected; {_describe_filters(params)}"
     request.failure = result.error_summary
@@ -165,11 +165,11 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     sender = build_audit_sender_fields(request, current_services().cluster)
     audit_transfer = partial(current_services().audit.record_move, TRANSFER_ACTION, status=200, **sender)
     if params.preview:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     result = await current_services().metadata_changes.transfer_certificates(params, audit_transfer)
     request.failure = result.error_summary
-    if not result.failed:
-        request.audit_action = None
+    if not (params.preview or result.failed):
+        request.skip_audit_as_recorded()
     return result
 
 

@@ -48,8 +48,10 @@ async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateC
     if renewed:
         request.set_audit_subject(renewed[0])
         request.set_audit_detail(f"retried {len(renewed):,} renewals with the same error" if renewed[1:] else "")
+    elif len(errors) < len(cases):
+        request.skip_audit_as_recorded()  # each repeated request has its own entry
     else:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     return RetryResult(
         certificates=len(cases) - len(errors), skipped=len(errors), errors=dict(errors[:_MAX_REPORTED_ERRORS])
     )

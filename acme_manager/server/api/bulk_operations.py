@@ -262,7 +262,7 @@ async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
     params = await read_json_body(OperationParams, strict=True)
     operations = current_services().operations
     if params.preview:
-        current_request().audit_action = None
+        current_request().skip_audit_as_unchanged()
         return json_response(
             build_struct_from_attributes(
                 BulkOperationPreviewResponse,

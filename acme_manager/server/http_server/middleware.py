@@ -28,6 +28,7 @@ from acme_manager.server.http_server.requests.request import (
     HOP_HEADER,
     PATHS_WITHOUT_TLS,
     ApiRequest,
+    AuditSkip,
     build_audit_origin,
     build_audit_sender_fields,
     get_source_addresses,
@@ -200,9 +201,12 @@ def _write_audit_entry(services: Services, request: ApiRequest, view: object, re
         services.audit.record_entry(entry, is_unauthenticated=request.is_open_to_anonymous)
 
 
-def _choose_audit_action(request: ApiRequest, view: object, status: int, refused_token_id: str) -> str | None:
+def _choose_audit_action(request: ApiRequest, view: object, status: int, refused_token_id: str) -> str:
+    """Return the action of a request's audit entry; empty if the request gets no entry."""
     action = request.audit_action
-    if action == "" and request.method in _WRITE_METHODS:
+    if isinstance(action, AuditSkip):
+        action = ""
+    elif action == "" and request.method in _WRITE_METHODS:
         action = getattr(view, _AUDIT_ACTION_ATTRIBUTE, "")
     elif action == "" and status == HTTPStatus.FORBIDDEN and request.actor:
         action = DENIED_READ_ACTION

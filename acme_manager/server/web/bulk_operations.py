@@ -393,7 +393,7 @@ async def _change_operation_state(form: Form, state: BulkOperationState, flash_k
 
 
 async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
-    current_request().audit_action = None  # not audited, as nothing is changed
+    current_request().skip_audit_as_unchanged()
     draft = BulkOperationDraft.from_form(form)
     result = await current_services().operations.preview_operation(draft.chosen, draft.params)
     return await render_page(

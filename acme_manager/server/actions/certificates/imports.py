@@ -48,7 +48,7 @@ async def import_certificate(
     request = current_request()
     caller = _authorize(viewer, owner, options)
     if options.preview:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     result = await current_services().imports.importer.import_files(
         caller, files, password, options, bundle_if_new=bundle_if_new
     )
@@ -67,7 +67,7 @@ async def cancel_csr(viewer: Viewer, owner: str, params: ImportedCertificatePara
     """Destroy a pending CSR and its private key. Raises the errors of CsrService.cancel."""
     caller = _authorize(viewer, owner, params)
     if preview:
-        current_request().audit_action = None
+        current_request().skip_audit_as_unchanged()
     await current_services().imports.csrs.cancel(caller, params.to_certificate_id(owner), preview=preview)
 
 

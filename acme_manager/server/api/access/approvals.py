@@ -141,7 +141,7 @@ async def request_approval() -> Response:
         await approvals.set_purpose(certificate.owner, pending.ids, purpose)
         requests = [request for request in approvals.list_requests(certificate.owner) if request.id in pending.ids]
         return json_response([build_approval_response(request) for request in requests])
-    current_request().audit_action = None  # nothing was requested
+    current_request().skip_audit_as_unchanged()  # nothing was requested
     return json_response([])
 
 

@@ -339,7 +339,7 @@ async def renew_token() -> Response:
     sent_bearer = parse_bearer_token(request.headers["Authorization"])
     token, bearer = await current_services().access.tokens.renew_token(sent_bearer)
     if bearer == sent_bearer:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     request.set_audit_subject(token)
     request.audit_detail = f"valid until {token.expires}"
     return json_response(_build_token_with_secret_response(token, bearer))

@@ -175,7 +175,7 @@ async def lock_out_host() -> Response:
     await wait_for_lock_out_data()
     plan = await current_services().hosts.access.plan_lock_out(owner, params.host)
     if params.preview:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
         impact = await current_services().impact.analyze_lock_out(plan)
         return json_response(msgspec.structs.replace(await _build_lock_out_response(plan, ()), impact=impact))
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:

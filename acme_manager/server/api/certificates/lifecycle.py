@@ -130,7 +130,7 @@ async def create_certificate() -> Response:
     try:
         stored = await current_services().certificates.actions.request(caller, params)
     except CsrStillPending:
-        current_request().audit_action = None
+        current_request().skip_audit_as_unchanged()
         raise
     except ApprovalPending as pending:
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
@@ -174,7 +174,7 @@ async def update_certificate() -> Response:
             on_changes=lambda summary: current_request().set_audit_detail("; ".join([*audit_notes, summary])),
         )
     except CsrStillPending:
-        current_request().audit_action = None
+        current_request().skip_audit_as_unchanged()
         raise
     except ApprovalPending as pending:
         edited = current_services().certificates.actions.get_metadata(certificate_id)

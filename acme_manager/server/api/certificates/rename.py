@@ -61,16 +61,21 @@ async def rename_certificate() -> Response:
     params = await read_json_body(RenameParams, strict=True)
     request.set_audit_subject(Ref(kind=ObjectKind.CERTIFICATE, name=params.id))
     if params.preview:
-        request.audit_action = None
-    old_id = _parse_id(params.id, "id")
-    new_id = _parse_id(params.new_id, "new_id")
-    impact = None
-    if params.preview:
-        moved, impact = await preview_rename(old_id, new_id, request.if_match_versions)
-    else:
-        moved = await rename_with_audit(old_id, new_id, request.if_match_versions)
-        request.audit_action = None
-    return json_response(RenameResponse(id=moved.key, version=moved.version, impact=impact))
+        return json_response(await _preview_rename(params))
+    moved = await rename_with_audit(*_parse_ids(params), request.if_match_versions)
+    request.skip_audit_as_recorded()
+    return json_response(RenameResponse(id=moved.key, version=moved.version, impact=None))
+
+
+async def _preview_rename(params: RenameParams) -> RenameResponse:
+    request = current_request()
+    request.skip_audit_as_unchanged()
+    moved, impact = await preview_rename(*_parse_ids(params), request.if_match_versions)
+    return RenameResponse(id=moved.key, version=moved.version, impact=impact)
+
+
+def _parse_ids(params: RenameParams) -> tuple[CertificateId, CertificateId]:
+    return _parse_id(params.id, "id"), _parse_id(params.new_id, "new_id")
 
 
 def _parse_id(text: str, field: str) -> CertificateId:

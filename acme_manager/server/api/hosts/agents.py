@@ -461,7 +461,7 @@ async def enroll_agent() -> Response:
         if bearer:
             _audit_host_token(token, invitation)
     else:
-        request.audit_action = None
+        request.skip_audit_as_unchanged()
     names = [str(identifier) for identifier in certificate.identifiers]
     entry = build_agent_config_entry(certificate)
     key_type = encryption_to_key_type(certificate.encryption)

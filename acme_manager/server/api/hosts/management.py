@@ -261,7 +261,7 @@ async def remove_host(owner: str, name: str) -> Response:
     request = current_request()
     if parse_query(HostRemovalQuery).revoke_tokens:
         await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name), dismiss_hosts=True)
-        request.audit_action = None  # each revoked token has its own audit entry
+        request.skip_audit_as_recorded()  # each revoked token has its own audit entry
     else:
         await dismiss_hosts(viewer, owner, name)
     return Response(b"", 204)

@@ -118,7 +118,7 @@ async def restore_revocations(name: str) -> Response:
     if restored:
         request.set_audit_detail(f"serial numbers revoked again: {restored}")
     else:
-        request.audit_action = None  # all agents ask whenever the CA has tidied its CRL
+        request.skip_audit_as_unchanged()  # all agents ask whenever the CA has tidied its CRL
     return json_response(
         RestoreRevocationsResponse(droppable=[f"{serial:x}" for serial in droppable], restored=restored)
     )

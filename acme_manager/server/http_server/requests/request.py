@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import re
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, ClassVar, cast
@@ -52,6 +53,13 @@ _PROXY_HEADER_NAME = re.compile(r"Via|Forwarded|X-Forwarded-.+|X-Real-IP", re.IG
 _MIN_CREDENTIAL_LENGTH = 8  # in characters
 
 
+class AuditSkip(enum.Enum):
+    """Why a request gets no audit entry of its own."""
+
+    UNCHANGED = enum.auto()
+    RECORDED = enum.auto()
+
+
 class ApiRequest(TrioRequest):
     """A request, with the details that are collected while it is served."""
 
@@ -71,7 +79,7 @@ class ApiRequest(TrioRequest):
     is_token_renewal_due: bool = False
     is_served_as_leader: bool = False  # True once this node runs the request as a write
     audited_change: AuditedChange | None = None  # set once this node runs the request as a write
-    audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
+    audit_action: str | AuditSkip = ""  # overrides the route's action
     _audit_subject: AuditSubject | None = None  # as named by the route; takes precedence over the URL and the body
     _found_audit_subject: tuple[AuditSubject, AuditSubject] | None = None  # a name, and its object at the last lookup
     audit_detail: str = ""  # a description of the changes
@@ -176,12 +184,23 @@ class ApiRequest(TrioRequest):
         """Set the description of the request's changes for the audit log."""
         self.audit_detail = detail
 
+    def skip_audit_as_unchanged(self) -> None:
+        """Write no audit entry, because the request changes nothing, like a preview or a repeated request."""
+        self.audit_action = AuditSkip.UNCHANGED
+
+    def skip_audit_as_recorded(self) -> None:
+        """Write no further audit entry, because the request's changes have their own entries.
+
+        Call this method only after the changes have succeeded, so that a failure is still audited.
+        """
+        self.audit_action = AuditSkip.RECORDED
+
     def audit_pending_approval(self, pending: ApprovalPending, *, always: bool = False) -> None:
         """Make the audit log record an approval request instead of a refusal.
 
         Clients retry until they have the approval, so a retry is only recorded with `always`.
         """
-        self.audit_action = "approval.request" if pending.new_names or always else None
+        self.audit_action = "approval.request" if pending.new_names or always else AuditSkip.UNCHANGED
         self.audit_detail = " ".join(pending.new_names or [pending.name])
         self.continues_after_response = True
         self.failure = ""

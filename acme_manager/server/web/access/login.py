@@ -371,7 +371,7 @@ async def _complete_oidc_login() -> Response:
     target = ""
     try:
         if await _is_redundant_oidc_callback():
-            request.audit_action = None
+            request.skip_audit_as_unchanged()
             return redirect_to("./")
         check_login_throttle()
         attempt_record = await _find_oidc_attempt()

@@ -462,7 +462,7 @@ async def _update_and_rename(viewer: Viewer, form: Form, current: Certificate, p
         current = updated.certificate
     moved = await rename_with_audit(current.id, new_id, {current.version})
     if not has_other_changes:
-        current_request().audit_action = None
+        current_request().skip_audit_as_recorded()
     return redirect_to(build_certificate_page_url(moved.id, flash="changed"))
 
 

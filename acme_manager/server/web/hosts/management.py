@@ -253,7 +253,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
     form.require_typed_confirmation(form["host"] or tokens[0].username)
     await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id, dismiss_hosts=True)
-    request.audit_action = None  # each revoked token already has its own audit entry
+    request.skip_audit_as_recorded()  # each revoked token already has its own audit entry
     return redirect_to("hosts", flash="host-removed")
 
 
@@ -287,7 +287,7 @@ async def submit_generate_install_command() -> Response:
     if target.key_types or not target.has_install_command:
         certificate = _find_visible_certificate(viewer, certificate_key)
         if not target.has_install_command or explain_key_mismatch(target, certificate):
-            current_request().audit_action = None  # no token is created
+            current_request().skip_audit_as_unchanged()  # no token is created
             return redirect_to(build_certificate_page_url(certificate, tab="installation", target=target.id))
     enrollment = await create_enrollment(viewer, CertificateId.from_key(certificate_key), target)
     return await _render_add_host_page(

@@ -28,7 +28,7 @@ def require_confirmed_impact(form: Form, impact: Impact) -> None:
     effects = sorted((dependent.label, dependent.certificate, dependent.effect) for dependent in impact.dependents)
     digest = hashlib.sha256(msgspec.json.encode([effects, impact.dependent_count, impact.warnings])).hexdigest()
     if form["confirmed_impact"] != digest:
-        current_request().audit_action = None  # a preview: nothing was changed or rejected
+        current_request().skip_audit_as_unchanged()  # a preview: nothing was changed or rejected
         raise ImpactNotConfirmed(impact, digest)
 
 
