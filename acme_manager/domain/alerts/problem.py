@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
+from typing import TypeVar
 
 import msgspec
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject
@@ -17,6 +19,8 @@ from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.health.health import HealthProblem
 
 ALREADY_BROKEN = -math.inf
+
+_FactsT = TypeVar("_FactsT", bound=ProblemFacts)
 
 
 class FixStep(enum.Enum):
@@ -110,7 +114,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""  # replaces the reason and the advice
 
     group: str = ""  # problems with the same group have the same code and fix, and share an alert and its silence
-    facts: object = None  # the rule's evidence, for `describe` and for linking causes
+    facts: ProblemFacts | None = None  # the rule's evidence, for `describe` and for linking causes
     describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
 
     needs_person: bool = True  # if not, receivers are not notified
@@ -130,3 +134,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     def notification_key(self) -> str:
         """The key under which the notification history tracks the problem."""
         return self.notified_as or self.group_key
+
+
+def select_facts(problems: Iterable[Problem], facts_type: type[_FactsT]) -> list[_FactsT]:
+    """Return the facts of one type, in the order of the problems."""
+    return [problem.facts for problem in problems if isinstance(problem.facts, facts_type)]

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
@@ -30,7 +31,7 @@ class CopyState(enum.Enum):
     CURRENT = "Downloaded"
 
 
-class DownloadStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class DownloadStatus(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True, gc=False):
     """The state of a download, which does not change before `until` unless the records do.
 
     `reminded_since` is set if the copy must be replaced, and a new version is available.

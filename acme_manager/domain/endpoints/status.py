@@ -10,6 +10,7 @@ import msgspec
 from acme_manager.common.portable.object_ids import append_owner
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.certificates.certificate import Certificate
@@ -24,7 +25,7 @@ _MAX_ENDPOINTS_PER_ALERT = 5
 _RANK_BY_LEVEL = {level: rank for rank, level in enumerate(HealthLevel)}
 
 
-class EndpointStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class EndpointStatus(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True, gc=False):
     """An endpoint with its state, and its health at one moment."""
 
     endpoint: MonitoredEndpoint

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import has_derived_uid
@@ -98,7 +100,7 @@ def list_former_host_problem_keys(facts: HostFacts) -> tuple[str, ...]:
     if facts.kind is not HostProblemKind.MANUAL_STEPS:
         return ()
     messages = tuple(facts.host.undone[: len(facts.details)])
-    return (build_host_problem_key(facts._replace(details=messages)),)
+    return (build_host_problem_key(replace(facts, details=messages)),)
 
 
 def _get_stored_kind(facts: HostFacts) -> HostProblemKind:

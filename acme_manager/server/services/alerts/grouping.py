@@ -9,8 +9,9 @@ from datetime import datetime
 
 import msgspec
 
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
@@ -40,7 +41,7 @@ _ZONE_CAUSES = frozenset({"unknown_zone", "dns", "caa"})
 _NUMBER = re.compile(r"\d+")
 
 
-class CertificateCase(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateCase(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
     """The facts of a `Problem` about a certificate, or about a failed request that has left no certificate."""
 
     id: CertificateId
@@ -93,11 +94,6 @@ class CertificateCaseGroup(msgspec.Struct, frozen=True, kw_only=True):
     def first(self) -> CertificateCase:
         """The case that represents the group."""
         return self.cases[0]
-
-    @property
-    def of_server(self) -> bool:
-        """Whether the group is about a certificate of the server itself."""
-        return is_server_certificate(self.first.about)
 
     @property
     def condition(self) -> CertificateCondition:

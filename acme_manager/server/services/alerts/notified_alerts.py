@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
@@ -139,7 +139,7 @@ def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
 def _list_host_facts(key: str, alerts: Sequence[ActiveAlert]) -> list[HostFacts]:
     """Return the problems that share a host's key. The outages of other objects have their own keys or escalations."""
     problems = (problem for alert in alerts for problem in alert.problems if problem.notification_key == key)
-    return [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
+    return select_facts(problems, HostFacts)
 
 
 def _list_legacy_outages(host_facts: Sequence[HostFacts]) -> tuple[str, ...]:

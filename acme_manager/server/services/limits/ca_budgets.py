@@ -33,6 +33,7 @@ from acme_manager.common.errors import (
 from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import SharedMap
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits import ca_budget as budget
 from acme_manager.domain.limits.ca_budget import (
@@ -324,7 +325,7 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True):
     until: datetime
 
 
-class IssuerBudget(msgspec.Struct, frozen=True, kw_only=True):
+class IssuerBudget(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
     """One CA's limits, the account's bucket and those that are low, and the pauses that the CA has asked for."""
 
     limits: CaRateLimits

@@ -30,6 +30,7 @@ from acme_manager.common.errors import (
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import WakeupEvent
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.runtime.readiness import DependencyHealthTracker, HealthProbe
 from acme_manager.server.services.state.tables import SharedMapRecords
@@ -80,7 +81,7 @@ _REPLACED_WORKERS = {"record storage": ("limits", "sightings", "silences")}
 
 
 @attrs.frozen(kw_only=True)
-class WorkerRun:
+class WorkerRun(ProblemFacts):
     """The last run of a worker. Times are in UTC. For a run in progress, `ended` is the time of its last update."""
 
     worker: str

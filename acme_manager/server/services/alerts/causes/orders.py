@@ -15,6 +15,7 @@ from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.health.blockages import BlockageIndex
 from acme_manager.server.services.alerts.health.renewal_blockers import RATE_LIMIT_ALERT_PREFIX, TOKEN_ALERT_PREFIX
 from acme_manager.server.services.alerts.node_state import NodeState
+from acme_manager.server.services.alerts.rules.loss_alerts import LostCredentials
 from acme_manager.server.services.alerts.rules.token_expiry import TokenExpiry
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget
@@ -38,8 +39,8 @@ class OrderCauses:
         self._lost_credentials = {
             certificate_key: problem.key
             for problem in installation.problems.values()
-            if problem.code == "lost credentials" and isinstance(problem.facts, list)
-            for certificate_key in problem.facts
+            if isinstance(problem.facts, LostCredentials)
+            for certificate_key in problem.facts.certificate_keys
         }
 
     def find_cause(self, case: CertificateCase) -> str:

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime
-from typing import cast
 
 import attrs
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import OutageForecast
-from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.alerts.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.certificates.certificate import Certificate
@@ -26,6 +27,12 @@ from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.problem_list import ProblemList
 from acme_manager.server.services.alerts.rules.rate_limit_alerts import FORECAST_ALERT_PREFIX
 from acme_manager.server.services.catalogue.row import CatalogueRow
+
+
+class _BlockedCertificates(msgspec.Struct, ProblemFacts, frozen=True):
+    """The certificates of one owner whose renewals a problem stops."""
+
+    certificates: Sequence[Certificate]
 
 
 async def add_blocked_renewals(
@@ -90,12 +97,14 @@ def _build_problem(blocker: Problem, certificates: Sequence[Certificate], outage
         group=_build_key(blocker, owner=""),
         notified_as=key,
         needs_person=blocker.needs_person,
-        facts=certificates,
+        facts=_BlockedCertificates(certificates),
         describe=_describe,
     )
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
-    certificates = [certificate for problem in problems for certificate in cast("Sequence[Certificate]", problem.facts)]
+    certificates = [
+        certificate for facts in select_facts(problems, _BlockedCertificates) for certificate in facts.certificates
+    ]
     names = format_truncated_name_list(map(format_certificate_title, certificates), len(certificates))
     return describe_from_runbook([replace(problems[0], names=(names,))], reader)

@@ -8,7 +8,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
 from acme_manager.domain.alerts.forecast import OutageForecast
-from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.custody import Renewer
@@ -45,12 +45,8 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
 
 def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup | None:
     """Return the certificates and failed requests among problems; None if there are none."""
-    cases = _list_cases(problems)
+    cases = select_facts(problems, CertificateCase)
     return CertificateCaseGroup(cases=cases) if cases else None
-
-
-def _list_cases(problems: Iterable[Problem]) -> Sequence[CertificateCase]:
-    return [problem.facts for problem in problems if isinstance(problem.facts, CertificateCase)]
 
 
 def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
@@ -82,7 +78,7 @@ def _needs_person(condition: CertificateCondition) -> bool:
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
-    group = CertificateCaseGroup(cases=_list_cases(problems))
+    group = CertificateCaseGroup(cases=select_facts(problems, CertificateCase))
     return Alert(
         key=problems[0].group_key,
         severity=group.condition.severity,

@@ -10,15 +10,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import cast
 
+import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.facts import ProblemFacts
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.discovery.discovered import format_source
@@ -33,6 +34,12 @@ _KEYS_AND_TITLES = {
     HealthLevel.AT_RISK: ("{} seen elsewhere will end soon", "discovered {} will expire soon"),
     HealthLevel.OUTAGE: ("expired {} still served elsewhere", "discovered {} expired but still being served"),
 }
+
+
+class _Discoveries(msgspec.Struct, ProblemFacts, frozen=True):
+    """The discovered certificates that a problem reports."""
+
+    entries: Sequence[DiscoveryEntry]
 
 
 async def find_discovered_certificates(state: NodeState) -> Iterable[Problem]:
@@ -77,7 +84,7 @@ def _build_problems(
             title="unmanaged {} discovered since yesterday",
             until=today + timedelta(days=1),
             fix=Fix("findings"),
-            facts=new,
+            facts=_Discoveries(new),
         )
     monday = today - timedelta(days=today.weekday())
     for level, (key, title) in _KEYS_AND_TITLES.items():
@@ -96,16 +103,14 @@ def _build_problems(
                 escalated_at=datetime.fromtimestamp(max(expiry_times), UTC) if level is HealthLevel.OUTAGE else None,
                 fix=Fix(build_page_url("health", level=level, kind=SubjectKind.DISCOVERED), "View certificates"),
                 affects=[problem for problem in expiring.problems if problem.health.level is level],
-                facts=entries,
+                facts=_Discoveries(entries),
             )
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     """Return the text for the certificates of all the reader's owners. The period matters only to notifications."""
     entries = {
-        entry.about.certificate: entry
-        for problem in problems
-        for entry in cast("Sequence[DiscoveryEntry]", problem.facts)
+        entry.about.certificate: entry for facts in select_facts(problems, _Discoveries) for entry in facts.entries
     }.values()
     sources = defaultdict[str, list[str]](list)
     for entry in entries:

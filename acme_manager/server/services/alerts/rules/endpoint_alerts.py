@@ -8,7 +8,7 @@ from functools import partial
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert, build_endpoint_alert_key
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
@@ -60,5 +60,5 @@ def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> I
 
 
 def _describe(now: datetime, problems: Sequence[Problem], _reader: Reader) -> Alert:
-    statuses = [problem.facts for problem in problems if isinstance(problem.facts, EndpointStatus)]
+    statuses = select_facts(problems, EndpointStatus)
     return build_endpoint_alert(problems[0].code, statuses, now)

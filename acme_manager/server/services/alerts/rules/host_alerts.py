@@ -15,8 +15,9 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import ActiveAlert
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import NEVER
-from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
@@ -80,7 +81,7 @@ class _HostGroup(msgspec.Struct, frozen=True):
     count: int
 
 
-class _Remainder(msgspec.Struct, frozen=True):
+class _Remainder(msgspec.Struct, ProblemFacts, frozen=True):
     """The number of alerts that a summary stands for."""
 
     count: int
@@ -175,7 +176,7 @@ def build_problems_of_host(
 
 
 def _describe(problems: Sequence[Problem], _reader: Reader) -> Alert:
-    members = [problem.facts for problem in problems if isinstance(problem.facts, HostFacts)]
+    members = select_facts(problems, HostFacts)
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
     return _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
 

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+
+import msgspec
 
 from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.alerts.node_state import NodeState
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind, list_missing_names
+
+
+class LostCredentials(msgspec.Struct, ProblemFacts, frozen=True):
+    """The certificates that can no longer use one set of DNS credentials."""
+
+    certificate_keys: Sequence[str]
 
 
 async def find_lost_names(state: NodeState) -> Iterable[Problem]:
@@ -43,7 +52,7 @@ async def find_lost_credentials(state: NodeState) -> Iterable[Problem]:
             names=(name,),
             reason=f"The affected certificates include {format_truncated_name_list(keys)}",
             fix=Fix("dns"),
-            facts=keys,
+            facts=LostCredentials(keys),
         )
         for name, keys in keys_by_credentials.items()
     ]

@@ -22,6 +22,7 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
@@ -49,7 +50,7 @@ _UNKNOWN_USAGE_NOTE = (
 _MISSED_RENEWAL_NOTE = "A running agent renews its token automatically, but no agent has renewed this token in time."
 
 
-class TokenExpiry(msgspec.Struct, frozen=True):
+class TokenExpiry(msgspec.Struct, ProblemFacts, frozen=True):
     """A token's expiry, with the hosts and clients that depend on the token."""
 
     token: Token

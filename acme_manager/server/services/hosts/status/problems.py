@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator
-from typing import NamedTuple
 
+import msgspec
+
+from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.hosts.legacy_reports import identify_step
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 
@@ -27,7 +29,7 @@ class HostProblemKind(enum.IntEnum):
     UNVERIFIABLE = enum.auto()
 
 
-class HostFacts(NamedTuple):
+class HostFacts(msgspec.Struct, ProblemFacts, frozen=True):
     """A problem of a host. All hosts with the same `kind` and `details` share an alert, the lowest `rank` first."""
 
     host: HostStatus
