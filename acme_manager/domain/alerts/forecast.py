@@ -69,6 +69,7 @@ class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str
     obstacle: str = ""
     host: str = ""
+    host_owner: str = ""  # set together with `host`
     crl_issuer: str = ""
     reason: HealthReason | None = None
     unmanaged: HealthProblem | None = None

@@ -42,7 +42,6 @@ from acme_manager.server.services.alerts.rules.host_alerts import limit_host_ale
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
 from acme_manager.server.services.catalogue.views import CatalogueQuery, DashboardOverview
-from acme_manager.server.services.hosts.status.evaluator import parse_host_alert_owner
 from acme_manager.server.services.hosts.status.problems import HostFacts
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 
@@ -96,7 +95,7 @@ class FirstPredictedOutage:
         self.unmanaged = outage.unmanaged
         self.crl_issuer = outage.crl_issuer
         self.host = outage.host
-        self.host_owner = parse_host_alert_owner(outage.obstacle)
+        self.host_owner = outage.host_owner
         self.why = cause
 
 

@@ -26,7 +26,7 @@ from acme_manager.server.services.alerts.health.crl_expiry import explain_crl_ou
 from acme_manager.server.services.alerts.health.health_report import HealthReport
 from acme_manager.server.services.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.alerts.node_state import ProblemSources
-from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_owner
+from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX
 from acme_manager.server.services.hosts.status.refusal import find_refusal
 
 
@@ -36,9 +36,9 @@ async def build_forecast(sources: ProblemSources, health: HealthReport) -> Outag
     unix_now = sources.deps.clock.now().timestamp()
     outages = _EarliestOutageCollector(unix_now)
     async for row in CooperativeIterator(health.certificates):
-        outages.record(row.health, certificate=row.key)
+        outages.record(row.health, row.certificate.owner, certificate=row.key)
     async for problem in CooperativeIterator(health.unmanaged):
-        outages.record(problem.health, unmanaged=problem)
+        outages.record(problem.health, problem.owner, unmanaged=problem)
     all_outages = [*outages.earliest.values(), *health.hosts.list_earliest_outages(unix_now)]
     forecast = OutageForecast.from_outages(unix_now, all_outages, unverified_count)
     return replace(forecast, find_host_outage=partial(health.hosts.find_outage_time, unix_now=unix_now))
@@ -87,7 +87,7 @@ async def explain_outage(
 
 def _explain_host_outage(sources: ProblemSources, outage: PredictedOutage) -> Alert:
     key = outage.obstacle
-    owner = parse_host_alert_owner(key)
+    owner = outage.host_owner
     page = build_host_page_url(owner, outage.host)
     if sources.deps.state.certificates.get(outage.certificate) is None:
         title = f"{outage.host} serves a certificate that this server no longer has"
@@ -107,17 +107,21 @@ class _EarliestOutageCollector:
         self._unix_now = unix_now
         self.earliest: dict[tuple[str, str, bool], PredictedOutage] = {}
 
-    def record(self, health: Health, *, certificate: str = "", unmanaged: HealthProblem | None = None) -> None:
+    def record(
+        self, health: Health, owner: str, *, certificate: str = "", unmanaged: HealthProblem | None = None
+    ) -> None:
         for reason in health.reasons:
             at = reason.get_outage_start(self._unix_now)
             key = reason.alert_key, "" if reason.alert_key else certificate, at <= self._unix_now
             earliest = self.earliest.get(key)
             if at < (self._unix_now + FORECAST_HORIZON_SECONDS if earliest is None else earliest.at):
+                is_host_outage = reason.alert_key.startswith(HOST_ALERT_PREFIX)
                 self.earliest[key] = PredictedOutage(
                     at=at,
                     certificate=certificate,
                     obstacle=reason.alert_key,
-                    host=reason.host if reason.alert_key.startswith(HOST_ALERT_PREFIX) else "",
+                    host=reason.host if is_host_outage else "",
+                    host_owner=owner if is_host_outage else "",
                     reason=reason,
                     unmanaged=unmanaged,
                 )

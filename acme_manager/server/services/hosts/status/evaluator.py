@@ -545,12 +545,6 @@ def build_host_alert_key(owner: str, name: str) -> str:
     return f"{HOST_ALERT_PREFIX}{owner}/{name}"
 
 
-def parse_host_alert_owner(alert_key: str) -> str:
-    """Return the owner of the host that an alert is about; empty if the alert is not about a single host."""
-    host_key = parse_host_alert_key(alert_key) or ""
-    return host_key.partition("/")[0]
-
-
 def parse_host_alert_key(alert_key: str) -> str | None:
     """Return the key of the host that an alert is about; None if the alert is not about a single host."""
     if not alert_key.startswith(HOST_ALERT_PREFIX):

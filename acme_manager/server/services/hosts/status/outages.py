@@ -143,6 +143,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             certificate=certificate,
             obstacle=build_host_alert_key(self.host.owner, name) + obstacle_suffix,
             host=name,
+            host_owner=self.host.owner,
             crl_issuer=crl_issuer,
         )
         return HostOutage(phase, prediction, refusal=self.refusal)
