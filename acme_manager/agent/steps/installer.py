@@ -113,9 +113,19 @@ class CertificateInstaller:
     async def store_received_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
         """Store a certificate from the server in the backup, on this host, or both, as configured."""
         await self.fail_if_expired_replaces_valid(step, stored)
-        metadata = stored.certificate
-        self.received_certificates[step.identity] = metadata
-        differs = metadata.fingerprint != hash_pem_text(stored.cert)
+        self.received_certificates[step.identity] = stored.certificate
+        self._report_fingerprint_mismatch(step, stored)
+        on_device = step.configured is not None and step.configured.device_key  # `destinations` delivers it
+        backed_up = on_device or await self._back_up_certificate(step, stored, key)
+        if on_device or not self.installs_files(step.identity):
+            await self._record_without_files(step, stored.certificate, backed_up=backed_up)
+        else:
+            await self._install_if_changed(step, stored, key)
+        if step.identity in self.context.state_file.entries:
+            await self.context.state_file.update_entry(step.identity, unsaved=not backed_up)
+
+    def _report_fingerprint_mismatch(self, step: PlannedStep, stored: StoredCertificate) -> None:
+        differs = stored.certificate.fingerprint != hash_pem_text(stored.cert)
         self.context.metrics.server_list.metadata_mismatches[step.identity] = differs
         if differs:
             _log.warning(
@@ -124,21 +134,21 @@ class CertificateInstaller:
                 "repeats; in that case, renew the certificate on the server",
                 certificate=step.identity,
             )
-        # `destinations` delivers the certificate.
-        on_device = step.configured is not None and step.configured.device_key
-        backed_up = on_device or await self._back_up_certificate(step, stored, key)
-        if on_device or not self.installs_files(step.identity):
-            await self._write_state_entry(step, metadata, metadata.fingerprint, ())
-            if backed_up and self.context.common.certificate_dir is not None:
-                pending_key_path = self.context.certificate_files(step.identity).paths.pending_key
-                await trio.to_thread.run_sync(partial(pending_key_path.unlink, missing_ok=True))
-        else:
-            parts = PemBundle(certificate=stored.cert, chain=stored.ca_issuer, key=key)
-            installed = await self.read_installed_files(step)
-            if parts == installed or not await self._install_and_record(step, parts, metadata, installed.certificate):
-                await self.record_existing_installation(step, metadata, hash_pem_text(parts.certificate))
-        if step.identity in self.context.state_file.entries:
-            await self.context.state_file.update_entry(step.identity, unsaved=not backed_up)
+
+    async def _record_without_files(self, step: PlannedStep, metadata: Certificate, *, backed_up: bool) -> None:
+        """Record a certificate that is not installed on this host. The pending key stays until it has a backup."""
+        await self._write_state_entry(step, metadata, metadata.fingerprint, ())
+        if backed_up and self.context.common.certificate_dir is not None:
+            pending_key_path = self.context.certificate_files(step.identity).paths.pending_key
+            await trio.to_thread.run_sync(partial(pending_key_path.unlink, missing_ok=True))
+
+    async def _install_if_changed(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
+        """Install a certificate's files, or only record the version if the files are already there."""
+        metadata = stored.certificate
+        parts = PemBundle(certificate=stored.cert, chain=stored.ca_issuer, key=key)
+        installed = await self.read_installed_files(step)
+        if parts == installed or not await self._install_and_record(step, parts, metadata, installed.certificate):
+            await self.record_existing_installation(step, metadata, hash_pem_text(parts.certificate))
 
     async def _back_up_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> bool:
         """Back up a certificate and its key. Return False if the backup is still outstanding.

@@ -64,15 +64,29 @@ def find_certificates_in_service_settings(listener: TcpListener, folder: Path, i
     This finds the services that opened their files before the agent started. A reference to a whole directory counts
     for all certificates in that directory.
     """
+    paths = set(_iter_referenced_paths(listener, folder))
+    stems = {stem for path in paths for stem in _list_possible_stems(path)}
+    return {identity for identity in identities if _is_referenced(identity, stems)}
+
+
+def _iter_referenced_paths(listener: TcpListener, folder: Path) -> Iterator[str]:
+    """Yield the paths in a service's settings, relative to `folder`. The folder itself is the empty path."""
     reference = re.compile(re.escape(os.fsencode(folder)) + rb"(?![\w.-])/*([\w.*@+/-]*)")
-    referenced = set[str]()
     for text in _read_service_settings(listener):
-        for match in reference.findall(_COMMENT.sub(b"", text)):
-            parts = os.fsdecode(match).rstrip("/").split(".")
-            referenced.update(".".join(parts[: count + 1]) for count in range(len(parts)))  # with any extension
-    return {
-        identity for identity in identities if not referenced.isdisjoint((identity, identity.partition("/")[0], ""))
-    }
+        for path in reference.findall(_COMMENT.sub(b"", text)):
+            yield os.fsdecode(path).rstrip("/")
+
+
+def _list_possible_stems(path: str) -> list[str]:
+    """Return `a`, `a.example` and `a.example.crt` for `a.example.crt`, because any dot may start the extension."""
+    parts = path.split(".")
+    return [".".join(parts[: count + 1]) for count in range(len(parts))]
+
+
+def _is_referenced(identity: str, stems: Collection[str]) -> bool:
+    """Return True if `stems` names a certificate's file, the folder of its issuer, or the whole folder."""
+    issuer_folder = identity.partition("/")[0]
+    return identity in stems or issuer_folder in stems or "" in stems
 
 
 def _read_service_settings(listener: TcpListener) -> Iterator[bytes]:

@@ -68,7 +68,7 @@ class AlertCollector(ProblemSources):
 
 async def _run_health_rules(state: NodeState) -> tuple[ProblemsByRule, HealthReport]:
     found = await run_rules(state, lambda rule: rule.effect is not None)
-    return found, await build_health_report(state, chain(*found.values()))
+    return found, await build_health_report(state, list(chain(*found.values())))
 
 
 async def _assess(state: NodeState, overview: DashboardOverview) -> Assessment:

@@ -11,7 +11,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import KeyedRow, SortKey, sort_with_keys
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.problem import Problem
-from acme_manager.domain.alerts.visibility import can_see
+from acme_manager.domain.alerts.visibility import Reader, can_see
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.health import (
     PROBLEM_LEVELS,
@@ -54,36 +54,50 @@ class HealthReport:
         return await sort_with_keys(rows, _get_sort_key)
 
 
-async def build_health_report(state: NodeState, problems: Iterable[Problem]) -> HealthReport:
+async def build_health_report(state: NodeState, problems: Sequence[Problem]) -> HealthReport:
     """Return the health that follows from problems, and from the indexes of certificates and hosts."""
     sources = state.sources
-    reader = state.reader
-    unmanaged = dict[tuple[SubjectKind, str], HealthProblem]()
-    issuers_without_crls = set[str]()
-    is_complete = True
-    async for problem in CooperativeIterator(problems):
-        is_complete &= problem.code != FAILED_RULE_CODE
-        if can_see(reader, problem.subject):
-            unmanaged |= {(affected.kind, affected.id): affected for affected in problem.affects}
-        for blockage in problem.blocks:
-            if blockage.stops_crls:
-                issuers_without_crls.update([blockage.issuer] if blockage.issuer else sources.context.settings.issuers)
-    certificates = await sources.catalogue.list_unhealthy_rows(reader.access)
-    hosts = await sources.hosts.get_index_for_forecast(reader.access, issuers_without_crls)
-    counts = Counter([(affected.kind, affected.health.level) for affected in unmanaged.values()])
-    counts.update({(SubjectKind.HOST, level): len(hosts.by_health.get(level)) for level in PROBLEM_LEVELS})
-    by_kind: dict[SubjectKind, Mapping[HealthLevel, int]] = {
-        kind: {level: counts[kind, level] for level in PROBLEM_LEVELS} for kind in SubjectKind
-    }
-    by_kind[SubjectKind.MANAGED] = await sources.catalogue.count_by_health(reader.access)
+    access = state.reader.access
+    unmanaged = await _list_unmanaged_problems(problems, state.reader)
+    issuers_without_crls = _find_issuers_without_crls(problems, sources.context.settings.issuers)
+    certificates = await sources.catalogue.list_unhealthy_rows(access)
+    hosts = await sources.hosts.get_index_for_forecast(access, issuers_without_crls)
+    counts = _count_unmanaged_and_hosts(unmanaged, hosts)
+    counts[SubjectKind.MANAGED] = await sources.catalogue.count_by_health(access)
     return HealthReport(
-        scope=reader.access,
+        scope=access,
         certificates=certificates,
-        unmanaged=list(unmanaged.values()),
+        unmanaged=unmanaged,
         hosts=hosts,
-        totals=HealthTotals(by_kind),
-        is_complete=is_complete,
+        totals=HealthTotals(counts),
+        is_complete=all(problem.code != FAILED_RULE_CODE for problem in problems),
     )
+
+
+async def _list_unmanaged_problems(problems: Iterable[Problem], reader: Reader) -> list[HealthProblem]:
+    """Return one entry for each unmanaged object that the reader's problems affect."""
+    by_object = dict[tuple[SubjectKind, str], HealthProblem]()
+    async for problem in CooperativeIterator(problems):
+        if can_see(reader, problem.subject):
+            by_object |= {(affected.kind, affected.id): affected for affected in problem.affects}
+    return list(by_object.values())
+
+
+def _find_issuers_without_crls(problems: Iterable[Problem], all_issuers: Iterable[str]) -> set[str]:
+    """Return the issuers from which agents get no new CRL. A blockage without an issuer affects all issuers."""
+    issuers = {blockage.issuer for problem in problems for blockage in problem.blocks if blockage.stops_crls}
+    if "" in issuers:
+        issuers.remove("")
+        issuers.update(all_issuers)
+    return issuers
+
+
+def _count_unmanaged_and_hosts(
+    unmanaged: Iterable[HealthProblem], hosts: HostIndex
+) -> dict[SubjectKind, Mapping[HealthLevel, int]]:
+    counts = Counter([(affected.kind, affected.health.level) for affected in unmanaged])
+    counts.update({(SubjectKind.HOST, level): len(hosts.by_health.get(level)) for level in PROBLEM_LEVELS})
+    return {kind: {level: counts[kind, level] for level in PROBLEM_LEVELS} for kind in SubjectKind}
 
 
 def describe_problem(row: ProblemRow, adapt_health: Callable[[Health], Health]) -> HealthProblem:
