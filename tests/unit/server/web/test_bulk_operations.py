@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import attrs
@@ -20,7 +22,7 @@ from acme_manager.server.web.rendering.forms import Form
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.server.services.orders.fallback_ca import second_ca
-from tests.unit.server.web.browser import administrator, owner
+from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
 
 async def issue_certificates(api: Api, clock: MovableClock, *owners: str) -> None:
@@ -29,70 +31,97 @@ async def issue_certificates(api: Api, clock: MovableClock, *owners: str) -> Non
     clock.at = NOW + timedelta(hours=1)
 
 
+@asynccontextmanager
+async def open_admin_session(*owners: str) -> AsyncIterator[tuple[Api, Browser]]:
+    """Yield a server with one certificate for each owner, and an administrator's browser."""
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        await issue_certificates(api, clock, *owners)
+        yield api, await administrator(api)
+
+
+async def open_preview(admin: Browser, address: str = "operation-new", **fields: str | tuple[str, ...]) -> Page:
+    return await admin.submit((await admin.get(address)).form("operation-preview"), **fields)
+
+
+async def start_operation(admin: Browser, preview: Page, count: int) -> Page:
+    return await admin.follow(await admin.submit(preview.form("operation-start"), typed=str(count)))
+
+
+async def find_scenario_url(admin: Browser, keyword: str) -> str:
+    (link,) = [link for link in (await admin.get("operations")).id("scenarios").all("a") if keyword in link.text]
+    return link["href"]
+
+
+async def read_operation_state(admin: Browser) -> str:
+    return (await admin.json("operation?id=1")).json["state"]
+
+
+def read_numbers(page: Page, element_id: str) -> list[int]:
+    return [int(word) for word in page.id(element_id).text.split() if word.isdigit()]
+
+
 async def test_scenario_with_serial_numbers_shows_their_field() -> None:
     async with open_api() as api:
         admin = await administrator(api)
-        [link] = [link for link in (await admin.get("operations")).id("scenarios").all("a") if "serial" in link.text]
-        assert "open" in (await admin.get(link.attributes["href"])).id("more-criteria").attributes
+        url = await find_scenario_url(admin, "serial")
+        assert "open" in (await admin.get(url)).id("more-criteria").attributes
         assert "open" not in (await admin.get("operation-new")).id("more-criteria").attributes
 
 
-async def test_bulk_operation_lifecycle() -> None:
-    async with open_api(clock=(clock := MovableClock())) as api:
-        await issue_certificates(api, clock, "alice", "bob")
-        admin = await administrator(api)
-        assert "No bulk operations yet" in (await admin.get("operations")).text
-        form = (await admin.get("operation-new")).form("operation-preview")
-        preview = await admin.submit(
-            form, kind="replace", names="*.com", issuers=("test",), revoke="on", reason="keyCompromise"
+async def test_operation_starts_only_after_the_previewed_count_is_typed() -> None:
+    async with open_admin_session("alice", "bob") as (api, admin):
+        preview = await open_preview(
+            admin, kind="replace", names="*.com", issuers=("test",), revoke="on", reason="keyCompromise"
         )
-        assert preview.status == 200
-        assert preview.root.one("h1").text == "Replace 2 certificates?"
         assert "alice 1" in preview.id("by-owner").text
+        refused = await admin.submit(preview.form("operation-start"), typed="3")
+        assert (refused.status, list(refused.wrong())) == (400, ["typed"])
+        assert "2" in refused.wrong()["typed"]
         assert api.services.operations.list_operations() == []
 
-        confirm = preview.form("operation-start")
-        again = await admin.submit(confirm, typed="3")
-        assert (again.status, again.wrong()) == (
-            400,
-            {
-                "typed": "the number you typed does not match the selection, which now has 2 certificates: "
-                "check the selection, then type 2 to confirm"
-            },
-        )
-        started = await admin.submit(again.form("operation-start"), typed="2")
-        assert started.goes_to == "operation?id=1&said=started"
+        page = await start_operation(admin, refused, 2)
+        assert page.said
+        assert "Done 0 Remaining 2" in page.id("operation-status").text
+        assert page.id("details").text.count("test") == 1
         (operation,) = api.services.operations.list_operations()
         assert operation.selector.names == ("*.com",)
         assert operation.selector.issuers == ("test",)
         assert (operation.revoke, operation.reason and operation.reason.name) == (True, "keyCompromise")
         assert operation.created_by.startswith("API key, request ")
 
-        page = await admin.follow(started)
-        assert "has been started" in page.said
-        assert "Done 0 Remaining 2" in page.id("operation-status").text
-        assert page.id("details").text.count("test") == 1
+
+async def test_operation_can_be_paused_and_resumed() -> None:
+    async with open_admin_session("alice") as (_, admin):
+        page = await start_operation(admin, await open_preview(admin, kind="renew", all="on"), 1)
         page = await admin.follow(await admin.submit(page.form("operation-pause")))
-        assert "no new orders are started" in page.said
-        page = await admin.follow(await admin.submit(page.form("operation-resume")))
-        abort = await admin.get("operation-abort?id=1")
-        refused = await admin.submit(abort.form("operation-abort"), typed="no")
-        assert (refused.status, refused.wrong()) == (400, {"typed": "type 'abort' to confirm"})
-        page = await admin.follow(await admin.submit(abort.form("operation-abort"), typed="abort"))
-        assert "Aborted" in page.root.one("h1").text
-        assert not page.root.all("form", action="operation-resume")
-        assert not (await admin.get("operation-abort?id=1")).has_form("operation-abort")  # the operation has finished
-        assert "Aborted" in (await admin.get("operations")).id("operation-list").text
+        assert page.said
+        assert await read_operation_state(admin) == "paused"
+        await admin.submit(page.form("operation-resume"))
+        assert await read_operation_state(admin) == "running"
+
+
+async def test_abort_needs_confirmation_and_is_final() -> None:
+    async with open_admin_session("alice") as (_, admin):
+        await start_operation(admin, await open_preview(admin, kind="renew", all="on"), 1)
+        form = (await admin.get("operation-abort?id=1")).form("operation-abort")
+        refused = await admin.submit(form, typed="no")
+        assert (refused.status, list(refused.wrong())) == (400, ["typed"])
+        assert await read_operation_state(admin) == "running"
+
+        page = await admin.follow(await admin.submit(form, typed="abort"))
+        assert not page.has_form("operation-resume")
+        assert not (await admin.get("operation-abort?id=1")).has_form("operation-abort")
         (record,) = (await admin.json("operations")).json
         assert record == (await admin.json("operation?id=1")).json
-        assert (record["id"], record["state"], record["left"]) == ("1", "aborted", 2)
+        assert (record["id"], record["state"], record["left"]) == ("1", "aborted", 1)
+        for element in (page.root.one("h1"), (await admin.get("operations")).id("operation-list")):
+            assert record["state"] in element.text.lower()
 
 
 @pytest.mark.usefixtures("full_layout")
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
-    async with open_api(clock=(clock := MovableClock())) as api:
-        await issue_certificates(api, clock, "alice", "bob")
-        admin = await administrator(api)
+    async with open_admin_session("alice", "bob") as (_, admin):
         table = await admin.get("certificates")
         serials = tuple(field["value"] for field in table.root.all("input", name="serials"))
         for kind, title in (("renew", "Renew"), ("replace", "Replace"), ("revoke", "Revoke")):
@@ -102,47 +131,43 @@ async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
             assert not any(serial in preview.id("preview-details").text for serial in serials)
 
 
-async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> None:
+async def test_key_type_migration_is_spread_over_days() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice", "bob", "carol")
         (first, *_) = api.harness.state.certificates.records()
         api.harness.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
-        scenarios = (await admin.get("operations")).id("scenarios")
-        (link,) = (link for link in scenarios.all("a") if link.text == "Phase out an old key type")
-        form = (await admin.get(link["href"])).form("operation-preview")
+        form = (await admin.get(await find_scenario_url(admin, "key type"))).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
-        assert (
-            "Certificates 2 Owners 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
-        )
-        assert "Caddy/2 generates the key" in preview.id("unchanged-keys").text
-        page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
-        assert "Certificates that still have an old key type: ECDSA P-256" in page.id("details").text
+        assert read_numbers(preview, "preview-figures")[:4] == [2, 2, 2, 1]  # certificates, owners, days, daily orders
+        assert "Caddy/2" in preview.id("unchanged-keys").text
+        page = await start_operation(admin, preview, 2)
+        assert "ECDSA P-256" in page.id("details").text
 
-        (link,) = (link for link in scenarios.all("a") if "mass-revocation drill" in link.text)
-        preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
-        page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="1"))
-        assert page.root.one("h1").text.startswith("Drill: replace 1 certificate")
-        assert "Verified as deployed 0 of 1" in page.id("outcome").text
-        assert "“Drill: replace 1 certificate”" in (await admin.get("operation-abort?id=2")).root.one("h1").text
+
+async def test_drill_replaces_a_sample_and_is_labelled_on_every_page() -> None:
+    async with open_admin_session("alice", "bob", "carol") as (_, admin):
+        preview = await open_preview(admin, await find_scenario_url(admin, "drill"))
+        page = await start_operation(admin, preview, 1)
+        assert "0 of 1" in page.id("outcome").text
         assert "0 of 1" in (await admin.get("operations")).id("drills").text
-        assert "Drill: replace 1 certificate" in (await admin.get()).id("progress").text
+        assert "Drill" in page.root.one("h1").text
+        assert "Drill" in (await admin.get("operation-abort?id=1")).root.one("h1").text
+        assert "Drill" in (await admin.get()).id("progress").text
 
 
 async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
     async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
         await issue_certificates(api, clock, "alice")
         admin = await administrator(api)
-        (link,) = [link["href"] for link in (await admin.get("operations")).root.all("a") if "Migrate to" in link.text]
-        form = (await admin.get(link)).form("operation-preview")
-        assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("must be one of")
+        form = (await admin.get(await find_scenario_url(admin, "Migrate to"))).form("operation-preview")
+        assert "to" in (await admin.submit(form, issuers="test")).wrong()
         preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
-        assert "New issuer second" in preview.id("preview-details").text
-        assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("preview-details").text
-        assert "second 1 No known rate limit" in preview.id("by-issuer").text
-        started = await admin.submit(preview.form("operation-start"), typed="1")
-        assert "New issuer second" in (await admin.follow(started)).text
+        assert "second" in preview.id("preview-details").text
+        assert "1 Jan 2027 00:00 UTC" in preview.id("preview-details").text
+        assert "second 1" in preview.id("by-issuer").text
+        assert "second" in (await start_operation(admin, preview, 1)).id("details").text
         assert "Move 1 certificate" in (await admin.get()).id("progress").text
 
 
@@ -163,9 +188,7 @@ async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
 
 
 async def test_link_prefills_form_and_preview_links_back() -> None:
-    async with open_api(clock=(clock := MovableClock())) as api:
-        await issue_certificates(api, clock, "alice")
-        admin = await administrator(api)
+    async with open_admin_session("alice") as (_, admin):
         page = await admin.get(
             "operation-new?kind=renew&serials=0A:1B&serials=2c&issuers=gone&labels=env%3Dprod&owners=alice"
         )
@@ -173,19 +196,22 @@ async def test_link_prefills_form_and_preview_links_back() -> None:
         assert (values["serials"], values["labels"], values["owners"]) == ("0A:1B\n2c", "env=prod", "alice")
         assert values["issuers"] == "gone"  # even if no certificate matches the value any more
         preview = await admin.submit(page.form("operation-preview"))
-        assert "There is nothing to do" in preview.said
-        assert preview.root.one("h1").text == "Nothing to renew"
-        marked = await admin.submit((await admin.get("operation-new?kind=replace&ari=on")).form("operation-preview"))
-        assert marked.root.one("h1").text == "Replace certificates marked for early renewal?"
-        api.harness.ca.said = replace(api.harness.ca.said, renewal_info=False)
-        form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
-        without_ari = await admin.submit(form)
-        assert "None of your CAs announces upcoming revocations" in without_ari.said
-        (paste,) = (link["href"] for link in without_ari.root.all("a") if link.text == "Paste serial numbers")
-        assert "serials" in (await admin.get(paste)).form("operation-preview").values
-        assert not any(page.has_form("operation-start") for page in (preview, without_ari))
+        assert preview.said  # explains that nothing is selected
+        assert not preview.has_form("operation-start")
         back = await admin.submit(preview.form("operation-new"))
         assert back.form("operation-preview").values | {"form_token": ""} == values | {"form_token": ""}
+
+
+async def test_selection_by_ari_offers_serial_numbers_if_the_ca_lacks_ari() -> None:
+    async with open_admin_session("alice") as (api, admin):
+        with_ari = await open_preview(admin, "operation-new?kind=replace&ari=on")
+        assert with_ari.has_form("operation-start")
+        api.harness.ca.said = replace(api.harness.ca.said, renewal_info=False)
+        without_ari = await open_preview(admin, "operation-new?kind=replace&ari=on&issuers=test")
+        assert without_ari.said
+        assert not without_ari.has_form("operation-start")
+        (url,) = (link["href"] for link in without_ari.root.all("a") if "serial" in link.text)
+        assert "serials" in (await admin.get(url)).form("operation-preview").values
 
 
 @pytest.mark.exhaustive

@@ -1,3 +1,5 @@
+"""A node recognizes whether its storage is the cluster's storage, a copy, a restored version or another storage."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -20,7 +22,7 @@ from acme_manager.server.ring.storage_guard.identity import (
 IDENTITY = StorageIdentity(id="3f2a", format=2, restoring="b1")
 
 
-def test_a_record_reads_back_and_the_go_program_can_read_it_as_a_certificate_without_contents() -> None:
+def test_identity_round_trips_and_parses_as_an_empty_certificate_for_the_go_program() -> None:
     assert identity_from_json(identity_to_json(IDENTITY) | {"colour": "red"}) == IDENTITY
     assert certificate_from_json(identity_to_json(IDENTITY)).id.owner == ".acme-manager"
     assert keys.IDENTITY.build_path("/certificates/") == "certificates/.acme-manager/identity"
@@ -30,59 +32,67 @@ def test_a_record_reads_back_and_the_go_program_can_read_it_as_a_certificate_wit
     ("field", "value"),
     [*[("id", value) for value in (None, "", 3)], *[("format", value) for value in (None, 0, -1, 1.5, "1", True)]],
 )
-def test_a_damaged_record_is_refused_by_the_name_of_the_field(field: str, value: Any) -> None:
+def test_error_for_a_damaged_identity_names_the_field(field: str, value: Any) -> None:
     with pytest.raises(ValueError, match=rf"\$\.{field}"):
         identity_from_json(identity_to_json(IDENTITY) | {field: value})
 
 
-OURS, OTHERS = StorageIdentity(id="ours"), StorageIdentity(id="others")
-MARK = StorageWatermark(identity=OURS, version=5, place="vault")
+OWN_IDENTITY = StorageIdentity(id="ours")
+OTHER_IDENTITY = StorageIdentity(id="others")
+WATERMARK = StorageWatermark(identity=OWN_IDENTITY, version=5, place="vault")
 FENCE = FenceRecord(term=3, holder="n1", voters=("n1",))
-JOINED = StorageVerificationState(identity=OURS, version=5, position_at_join=(0, 5), token_path="tokens")
+JOINED = StorageVerificationState(identity=OWN_IDENTITY, version=5, position_at_join=(0, 5), token_path="tokens")
 
 
 @pytest.mark.parametrize(
-    ("view", "mark", "standing"),
+    ("state", "watermark", "expected_status"),
     [
-        pytest.param(StorageVerificationState(), None, StorageStatus.SAME, id="both are new"),
-        pytest.param(JOINED, None, StorageStatus.SAME, id="the ring knows of none yet"),
-        pytest.param(JOINED, MARK, StorageStatus.SAME, id="it has what the leader wrote"),
-        pytest.param(replace(JOINED, version=4), MARK, StorageStatus.COPY, id="it lacks that, and always has"),
+        pytest.param(StorageVerificationState(), None, StorageStatus.SAME, id="new storage and new cluster"),
+        pytest.param(JOINED, None, StorageStatus.SAME, id="cluster has no watermark yet"),
+        pytest.param(JOINED, WATERMARK, StorageStatus.SAME, id="storage has the leader's last write"),
         pytest.param(
-            replace(JOINED, version=4, is_proven_original=True), MARK, StorageStatus.RESTORED, id="it had more before"
+            replace(JOINED, version=4), WATERMARK, StorageStatus.COPY, id="storage never had the leader's last write"
         ),
-        pytest.param(replace(JOINED, identity=OTHERS), MARK, StorageStatus.OTHER, id="another cluster wrote there"),
-        pytest.param(replace(JOINED, identity=None), MARK, StorageStatus.OTHER, id="it is empty"),
         pytest.param(
-            JOINED, replace(MARK, tokens="tokens"), StorageStatus.SAME, id="tokens are where the leader has them"
+            replace(JOINED, version=4, is_proven_original=True),
+            WATERMARK,
+            StorageStatus.RESTORED,
+            id="original storage has lost a write",
         ),
-        pytest.param(JOINED, replace(MARK, tokens="token"), StorageStatus.OTHER, id="tokens are elsewhere"),
         pytest.param(
-            replace(JOINED, identity=OTHERS, accepted_watermark=(MARK,)),
-            MARK,
+            replace(JOINED, identity=OTHER_IDENTITY), WATERMARK, StorageStatus.OTHER, id="storage of another cluster"
+        ),
+        pytest.param(replace(JOINED, identity=None), WATERMARK, StorageStatus.OTHER, id="empty storage"),
+        pytest.param(
+            JOINED, replace(WATERMARK, tokens="tokens"), StorageStatus.SAME, id="same token path as the leader"
+        ),
+        pytest.param(JOINED, replace(WATERMARK, tokens="token"), StorageStatus.OTHER, id="different token path"),
+        pytest.param(
+            replace(JOINED, identity=OTHER_IDENTITY, accepted_watermark=(WATERMARK,)),
+            WATERMARK,
             StorageStatus.ACCEPTED,
-            id="it was accepted",
+            id="other storage accepted at the current watermark",
         ),
         pytest.param(
-            replace(JOINED, identity=OTHERS, accepted_watermark=(None,)),
-            MARK,
+            replace(JOINED, identity=OTHER_IDENTITY, accepted_watermark=(None,)),
+            WATERMARK,
             StorageStatus.OTHER,
-            id="it was, before others led",
+            id="other storage accepted before the current watermark",
         ),
     ],
 )
 def test_identity_check_classifies_storage(
-    view: StorageVerificationState, mark: StorageWatermark | None, standing: StorageStatus
+    state: StorageVerificationState, watermark: StorageWatermark | None, expected_status: StorageStatus
 ) -> None:
-    checked = view.after_watermark_check(mark, None, None, is_leader=False)
-    assert checked.status is standing
-    assert bool(checked.explain_why_unusable(mark, max_readable_format=9)) == (
-        standing in {StorageStatus.COPY, StorageStatus.OTHER}
+    checked = state.after_watermark_check(watermark, None, None, is_leader=False)
+    assert checked.status is expected_status
+    assert bool(checked.explain_why_unusable(watermark, max_readable_format=9)) == (
+        expected_status in {StorageStatus.COPY, StorageStatus.OTHER}
     )
 
 
 def test_storage_that_has_shown_a_later_record_is_no_copy() -> None:
-    later = replace(MARK, version=6)
+    later = replace(WATERMARK, version=6)
     checked = replace(JOINED, version=6).after_watermark_check(later, None, None, is_leader=False)
     assert checked.is_proven_original
     assert (
@@ -93,39 +103,39 @@ def test_storage_that_has_shown_a_later_record_is_no_copy() -> None:
 
 def test_rollback_state_lasts_until_leader_handles_it() -> None:
     lost = replace(JOINED, is_proven_original=True).after_watermark_check(
-        MARK, FENCE, None, is_leader=True, writes_lost=True
+        WATERMARK, FENCE, None, is_leader=True, writes_lost=True
     )
     assert (lost.status, lost.is_rolled_back) == (StorageStatus.RESTORED, True)
-    assert lost.after_watermark_check(MARK, FENCE, None, is_leader=True).is_rolled_back, (
+    assert lost.after_watermark_check(WATERMARK, FENCE, None, is_leader=True).is_rolled_back, (
         "this node leads, and has not caught up"
     )
-    assert not lost.after_watermark_check(MARK, FENCE, None, is_leader=False).is_rolled_back, (
-        "another leader sees to it"
+    assert not lost.after_watermark_check(WATERMARK, FENCE, None, is_leader=False).is_rolled_back, (
+        "another node leads, and repairs the rollback"
     )
-    caught_up = lost.after_rollback_acknowledged(MARK)
+    caught_up = lost.after_rollback_acknowledged(WATERMARK)
     assert not caught_up.is_rolled_back
-    assert caught_up.after_watermark_check(MARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
-    later = replace(MARK, version=6)
+    assert caught_up.after_watermark_check(WATERMARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
+    later = replace(WATERMARK, version=6)
     assert (
-        caught_up.after_identity_written(OURS).after_watermark_check(later, FENCE, None, is_leader=True).status
+        caught_up.after_identity_written(OWN_IDENTITY).after_watermark_check(later, FENCE, None, is_leader=True).status
         is StorageStatus.SAME
     )
 
 
 def test_accepted_storage_counts_as_different_until_identity_is_written() -> None:
-    moved = replace(JOINED, identity=OTHERS).after_storage_adopted(MARK)
+    moved = replace(JOINED, identity=OTHER_IDENTITY).after_storage_adopted(WATERMARK)
     assert moved.is_switching_storage
-    assert moved.after_watermark_check(MARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
-    assert not moved.after_identity_written(replace(OTHERS, id="new")).is_switching_storage
+    assert moved.after_watermark_check(WATERMARK, FENCE, None, is_leader=True).status is StorageStatus.ACCEPTED
+    assert not moved.after_identity_written(replace(OTHER_IDENTITY, id="new")).is_switching_storage
 
 
 @pytest.mark.parametrize(
-    ("identity", "words"),
+    ("identity", "message"),
     [
-        (replace(OURS, format=10), "storage has format version 10, but this release reads only up to"),
-        (replace(OURS, restoring="b1"), "storage is being restored from a backup"),
+        (replace(OWN_IDENTITY, format=10), "storage has format version 10, but this release reads only up to"),
+        (replace(OWN_IDENTITY, restoring="b1"), "storage is being restored from a backup"),
     ],
 )
-def test_too_new_or_incomplete_records_are_not_used(identity: StorageIdentity, words: str) -> None:
-    assert words in replace(JOINED, identity=identity).explain_why_unusable(MARK, max_readable_format=9)
-    assert JOINED.explain_why_unusable(MARK, max_readable_format=9) == ""
+def test_too_new_or_incomplete_records_are_not_used(identity: StorageIdentity, message: str) -> None:
+    assert message in replace(JOINED, identity=identity).explain_why_unusable(WATERMARK, max_readable_format=9)
+    assert JOINED.explain_why_unusable(WATERMARK, max_readable_format=9) == ""
