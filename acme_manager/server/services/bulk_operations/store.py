@@ -74,7 +74,7 @@ class BulkOperationStore:
             if may_be_stored:  # an operation must not run after its request has failed
                 # Adding 1 makes the aborted operation the newer version.
                 aborted = operation.transition_to(BulkOperationState.ABORTED, operation.since + 1)
-                async with write_batch() as batch:
+                async with write_batch() as batch:  # noqa: ASYNC120 a block that raises never waits
                     with unavailable_as_outcome_unknown():
                         batch.put(self._collection, operation.id, aborted)
                     raise  # storage has just failed, so leave the write to the leader's retries
