@@ -121,7 +121,7 @@ def disturb(api: Api) -> None:
         since=to_unix_milliseconds(NOW - timedelta(minutes=20)),
         total=max(60, len(records) // 5),
     )
-    state.operations.put("3", operation)
+    api.harness.operations.directives.table.put("3", operation)
     for _ in range(300):
         record_issuance(api.harness.budgets, "test", PlannedOrder(identifiers=records[0].identifiers))
     cluster.put("pass/renewal", json.dumps(_round("node-1", "")).encode())

@@ -14,12 +14,12 @@ from collections.abc import Set as AbstractSet
 from datetime import datetime
 
 import attrs
-import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.labels import split_labels
 from acme_manager.domain.access.patterns import NamePatternMatcher, validate_pattern_complexity
+from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.bulk_operations.confirmed_selection import ConfirmedSelection
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -32,6 +32,7 @@ from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, encryption_t
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES, count_utf8_bytes
+from acme_manager.domain.renewal.directive import NO_REQUIREMENTS, RenewalRequirements
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalState,
@@ -228,6 +229,24 @@ class BulkOperation:
         """Whether "Replace key" or "Lock this host out" has started the operation."""
         return bool(self.selector.keys) and not self.share
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the renewals take precedence over routine renewals."""
+        return self.is_emergency or self.reason is RevocationReason.keyCompromise
+
+    @property
+    def title(self) -> str:
+        """The name of the operation in messages."""
+        return f"bulk operation {self.id}"
+
+    @property
+    def origin(self) -> AuditOrigin:
+        """The origin of the operation's work. Owners can't see operations, so the origin names the person."""
+        return AuditOrigin(
+            cause=f"{self.title} started by {self.created_by}",
+            on_behalf_of=self.created_by.partition(", request ")[0],
+        )
+
     def is_pending_for(self, certificate: Certificate, state: RenewalState) -> bool:
         """Return whether the operation still has to process a certificate."""
         started_at = self.started_at
@@ -335,26 +354,9 @@ class BulkOperation:
         )
 
 
-class BulkOperationRequirements(msgspec.Struct, frozen=True, kw_only=True):
-    """The requirements of all open bulk operations for one certificate."""
-
-    force_reason: str = ""  # why the certificate must be renewed
-    scheduled_at: int = 0  # of the forced renewal, in Unix milliseconds; 0: now
-    respect_calendar: bool = False  # applies to the forced renewal
-    hold_reason: str = ""  # why the certificate must not be renewed automatically
-    held_by: str = ""  # the ID of the operation behind `hold_reason`
-    new_key: str = ""  # the ID of the operation that waits for the host to create a new key
-    revoke: RevocationReason | None = None  # the reason for revoking the old certificate after its replacement
-    move_to: str = ""  # the issuer of this and all later renewals
-    new_key_type: str = ""  # of the next key, if the server generates it
-
-
-NO_REQUIREMENTS = BulkOperationRequirements()
-
-
 def compute_bulk_requirements(
     operations: Iterable[BulkOperation], certificate: Certificate, state: RenewalState
-) -> BulkOperationRequirements:
+) -> RenewalRequirements:
     """Return the requirements of open operations for a certificate.
 
     Renewal is put on hold if the certificate is to be revoked, or if its host must first replace the key.
@@ -399,7 +401,7 @@ def compute_bulk_requirements(
         force_reason = f"key replacement (operation {earliest.id})"
     else:
         force_reason = f"bulk operation {earliest.id}: {earliest.kind}"
-    return BulkOperationRequirements(
+    return RenewalRequirements(
         force_reason=force_reason,
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,
         respect_calendar=earliest is not None and earliest.respects_calendar,

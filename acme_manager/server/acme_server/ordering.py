@@ -367,7 +367,7 @@ class AcmeOrderService:
         existing = self.state.certificates.get(certificate.id.key)
         order_limits.check_server_rate_limit(self.services, caller, certificate, existing)
         changes_issuer = existing is not None and (
-            existing.moved_to or self.state.bulk_requirements_for(existing).move_to
+            existing.moved_to or self.state.directives.get_requirements(existing).move_to
         )
         if changes_issuer or self.services.settings.issuers[issuer].fallback:
             return  # another CA may issue the certificate

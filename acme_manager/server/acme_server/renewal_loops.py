@@ -17,12 +17,12 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
+from acme_manager.domain.renewal.directive import NO_REQUIREMENTS
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.acme_server.lineage import extract_serial_from_ari_id
 from acme_manager.server.acme_server.problems import AcmeProblem
@@ -127,7 +127,7 @@ class RenewalLoopGuard:
         validity = get_validity_period(newest)
         if validity is None or now >= validity.start + validity.length * _EARLY_LIFETIME_FRACTION:
             return False
-        if newest.revoked_at or self._deps.state.bulk_requirements_for(newest) != NO_REQUIREMENTS:
+        if newest.revoked_at or self._deps.state.directives.get_requirements(newest) != NO_REQUIREMENTS:
             return False
         if extract_serial_from_ari_id(order.replaces) in find_previous_serials_in_use(newest, order.created_at):
             return False  # another host renews its own version

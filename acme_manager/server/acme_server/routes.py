@@ -21,11 +21,11 @@ from acme_manager.common.util.concurrency import wait_for_condition
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
 from acme_manager.domain.audit.actions import CREATE_ORDER_ACTION, FINALIZE_ORDER_ACTION
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import get_metadata_for_serial
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.renewal.directive import NO_REQUIREMENTS, RenewalRequirements
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalPlan, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url, parse_json_or_none
 from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds, to_unix_milliseconds
@@ -134,7 +134,7 @@ async def get_renewal_info(certificate_id: str) -> Response:
         certificate = get_metadata_for_serial(record, serial)  # the installed version, even if a newer one exists
         plan = current_services().renewal.plans.plan_renewal(certificate, now)
         renewal_state = state.get_renewal_state(certificate)
-        document = build_renewal_info_object(plan, renewal_state, state.bulk_requirements_for(certificate), now)
+        document = build_renewal_info_object(plan, renewal_state, state.directives.get_requirements(certificate), now)
     elif serial:
         return await serve_on_leader(partial(_get_renewal_info_of_deleted_certificate, certificate_id))
     return _build_renewal_info_response(document)
@@ -686,7 +686,7 @@ def build_challenge_object(server: AcmeServer, order: AcmeOrder, index: int, cha
 
 
 def build_renewal_info_object(
-    plan: RenewalPlan | None, state: RenewalState, requirements: BulkOperationRequirements, now: datetime
+    plan: RenewalPlan | None, state: RenewalState, requirements: RenewalRequirements, now: datetime
 ) -> dict[str, Any] | None:
     """Return the renewal window (RFC 9773), or None if it is unknown. A bulk operation can make it immediate."""
     if requirements.new_key or (requirements.force_reason and (plan is None or plan.due <= now)):

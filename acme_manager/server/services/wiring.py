@@ -29,7 +29,7 @@ from acme_manager.server.services.backup.wiring import BackupServices, build_bac
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
-from acme_manager.server.services.bulk_operations.wiring import build_bulk_operations
+from acme_manager.server.services.bulk_operations.wiring import build_bulk_operations, install_bulk_directives
 from acme_manager.server.services.catalogue.wiring import CatalogueServices, build_catalogue_services
 from acme_manager.server.services.certificates.cleanup import StorageCleanup
 from acme_manager.server.services.certificates.moves import CertificateMoves
@@ -228,6 +228,7 @@ def make_services(
 ) -> NodeParts:
     """Create everything between the adapters and the API. Starts nothing."""
     context = deps.context
+    directives = install_bulk_directives(deps)
     activity = make_activity_services(deps)
     host_reports = build_host_reports(deps)
     downloads = DownloadedCopies(deps, activity.fetches, host_reports)
@@ -299,7 +300,7 @@ def make_services(
         version_checker,
     )
     operations = build_bulk_operations(
-        deps, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, host_reports, impact
+        deps, directives, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, host_reports, impact
     )
     issuer_settings = IssuerSettingsStore(deps)
     leader = make_leader_services(deps, issuing, lifecycle, access, issuer_settings.apply_as_new_leader)
@@ -335,6 +336,7 @@ def make_services(
         acme_clients,
         impact,
         backups.status,
+        directives,
     )
     receivers = ReceiverStore(deps)
     silencer = Silencer(store=Silences(deps), audit=audit)
@@ -397,6 +399,7 @@ def make_services(
         operations=operations,
         key_compromise=KeyCompromiseActions(
             deps=deps,
+            directives=directives,
             operations=operations,
             certificates=lifecycle.actions,
             leaked_keys=lifecycle.leaked_keys,

@@ -113,8 +113,8 @@ class CertificateLongPoll:
 
     @property
     def has_list_versions(self) -> bool:
-        """False while a bulk operation replaces keys, which sets `new_key_wanted` without changing any record."""
-        return not any(operation.requires_new_keys for operation in self._state.open_operations)
+        """False while a directive replaces keys, which sets `new_key_wanted` without changing any record."""
+        return not any(directive.requires_new_keys for directive in self._state.directives.open)
 
     async def prepare_digest(self, access: CertificateAccessFilter) -> None:
         """Precompute the digest and the listing in small steps. Otherwise they are computed without yielding."""

@@ -71,7 +71,7 @@ class UiChangeNotifier:
         with ExitStack() as stack:
             for table, topic in ((state.certificates, CERTIFICATES), (state.renewals, CERTIFICATES)):
                 stack.enter_context(table.watch_changes(partial(self._record_certificate_change, topic)))
-            for listed, topic in ((state.operations, OPERATIONS), (state.tokens, TOKENS)):
+            for listed, topic in ((state.directives, OPERATIONS), (state.tokens, TOKENS)):
                 stack.enter_context(listed.watch_changes(partial(self._record_change, topic, _ALL_OWNERS)))
             for prefix, topic in (("attempt/", ATTEMPTS), ("report/", REPORTS)):
                 stack.enter_context(watch(prefix, self._make_prefix_listener(prefix, topic)))

@@ -20,6 +20,7 @@ from acme_manager.server.services.alerts.node_alerts import NodeAlertExchange
 from acme_manager.server.services.alerts.system import (
     SystemAlertContext,
 )
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.server.services.catalogue.row import CatalogueRow
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
@@ -52,6 +53,7 @@ class ProblemSources:
     discovered_expiry: DiscoveredExpiryMonitor
     node_alerts: NodeAlertExchange
     approvals: Approvals
+    operations: BulkDirectives
     attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
     holders: HolderFinder

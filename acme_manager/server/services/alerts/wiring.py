@@ -16,6 +16,7 @@ from acme_manager.server.services.alerts.rules.registry import RULES
 from acme_manager.server.services.alerts.server_url import ManualUrlMetric
 from acme_manager.server.services.alerts.system import SystemAlertContext
 from acme_manager.server.services.backup.status import BackupStatus
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.catalogue.wiring import CatalogueServices
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
@@ -57,6 +58,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     acme_clients: AcmeClientQueries,
     impact: ImpactAnalyzer,
     backups: BackupStatus,
+    operations: BulkDirectives,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
     context = deps.context
@@ -94,6 +96,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         discovered_expiry=catalogue.discovered_expiry,
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
+        operations=operations,
         attempts=activity.attempts,
         holders=impact.holders,
         token_users=impact.token_users,

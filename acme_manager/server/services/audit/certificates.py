@@ -32,7 +32,6 @@ from acme_manager.domain.audit.entries import (
     derive_entry_id,
     derive_key_read_id,
 )
-from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.request_bodies import RevocationReason
@@ -45,14 +44,6 @@ _MAX_REMEMBERED_KEY_READS = 200_000
 _MAX_UNCONFIRMED_REVOCATIONS = 600  # more than bulk operations have in progress
 _MAX_UNCONFIRMED_AGE_MS = 86_400_000
 _REASON_NAMES: dict[int | None, str] = {reason.value: reason.name for reason in RevocationReason}
-
-
-def describe_operation_origin(operation: BulkOperation) -> AuditOrigin:
-    """Return the origin of a bulk operation's work. Owners can't see operations, so the origin names the person."""
-    return AuditOrigin(
-        cause=f"bulk operation {operation.id} started by {operation.created_by}",
-        on_behalf_of=operation.created_by.partition(", request ")[0],
-    )
 
 
 class CertificateAudit:
@@ -72,9 +63,9 @@ class CertificateAudit:
             return AuditOrigin(actor=ACME_ACCOUNT_ACTOR_PREFIX + requested.acme_account)
         state = self._deps.state
         current = state.certificates.get(requested.key)
-        for operation in state.open_operations:
-            if current is not None and operation.is_pending_for(current, state.get_renewal_state(current)):
-                return describe_operation_origin(operation)
+        for directive in state.directives.open:
+            if current is not None and directive.is_pending_for(current, state.get_renewal_state(current)):
+                return directive.origin
         return origin
 
     def record_issuance(self, stored: StoredCertificate, origin: AuditOrigin, reason: str) -> None:

@@ -58,9 +58,7 @@ class AuditSubjects:
         if ref.kind is ObjectKind.ACME_ACCOUNT:
             return self.identify_token(self._get_account_token_id(ref.name)).owner
         if ref.kind is ObjectKind.BULK_OPERATION:
-            operation = self._state.operations.get(ref.name)
-            owners = operation.selector.owners if operation else ()
-            return owners[0] if len(owners) == 1 else ""
+            return self._state.directives.find_owner(ref.name)
         return ""
 
     def note_logged_entry(self, entry: AuditRecord) -> None:

@@ -33,6 +33,7 @@ from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
 from acme_manager.server.services.bulk_operations.preview import (
@@ -68,19 +69,23 @@ class BulkOperations:
     """Manages bulk operations. Every node answers reads; only the leader writes."""
 
     deps: NodeDeps
+    directives: BulkDirectives
     take_over: CertificateTakeOver
     previewer: BulkOperationPreviewer
     drills: ReplacementDrills
     is_undeployed: UndeployedPredicate = attrs.field(default=lambda _: False)
     progress_trackers: BulkProgressTrackerCache = attrs.field(
         default=attrs.Factory(
-            lambda self: BulkProgressTrackerCache(self.deps.state, self.deps.clock, self.is_undeployed), takes_self=True
+            lambda self: BulkProgressTrackerCache(
+                self.deps.state, self.directives, self.deps.clock, self.is_undeployed
+            ),
+            takes_self=True,
         ),
         init=False,
     )
     _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _store: BulkOperationStore = attrs.field(
-        default=attrs.Factory(lambda self: BulkOperationStore(self.deps), takes_self=True),
+        default=attrs.Factory(lambda self: BulkOperationStore(self.deps, self.directives), takes_self=True),
         init=False,
     )
 
@@ -96,7 +101,7 @@ class BulkOperations:
         """Return the progress of an operation."""
         if operation.state.is_final:
             return BulkOperationProgress.from_finished_operation(operation)
-        return (await self.progress_trackers.get_refreshed_tracker(operation)).compute_progress()
+        return (await self.progress_trackers.get_refreshed_tracker(operation)).compute_progress(self.directives)
 
     async def preview_operation(self, kind: BulkOperationKind, params: OperationParams) -> BulkOperationPreview:
         """Estimate what an operation would do if it started now. Raises InvalidRequest."""
@@ -157,7 +162,7 @@ class BulkOperations:
         """
         await self.wait_until_current()
         async with self._write_lock:
-            if sum(not running.is_emergency for running in self.deps.state.open_operations) >= _MAX_OPEN_OPERATIONS:
+            if sum(not running.is_emergency for running in self.directives.open) >= _MAX_OPEN_OPERATIONS:
                 raise Conflict(
                     f"{_MAX_OPEN_OPERATIONS} bulk operations are already in progress: abort one, or wait for one to "
                     "finish"
@@ -180,7 +185,7 @@ class BulkOperations:
             tracker.check_serials_unambiguous()
             tracker.check_target_issuer_allowed(self.previewer.authorization)
             self._check_all_nodes_support(draft)
-            confirmed = await record_selection(self.deps, draft, ari_candidates or selected)
+            confirmed = await record_selection(self.deps, self.directives, draft, ari_candidates or selected)
             await self.deps.ring.confirm_leadership()
             if before_start is not None:
                 await before_start()
@@ -247,7 +252,7 @@ class BulkOperations:
     async def _store_state_change(
         self, operation_id: str, new_state: BulkOperationState, progress: BulkOperationProgress | None
     ) -> BulkOperation:
-        published = self.deps.state.operations.get(operation_id)
+        published = self.directives.table.get(operation_id)
 
         def change(current: BulkOperation | None) -> BulkOperation:
             if current is None:
@@ -271,7 +276,7 @@ class BulkOperations:
         async with self._write_lock:
             await self.deps.ring.confirm_leadership()
             operation = await self._store.edit(operation_id, change)
-        self.deps.state.remove_progress_of_ended_operations()
+        self.directives.remove_progress_of_ended_operations()
         return operation
 
     async def _build_expanded_selector(self, params: OperationParams) -> CertificateSelector:

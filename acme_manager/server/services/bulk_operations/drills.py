@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.state.state import ClusterState
 
@@ -52,6 +53,7 @@ class ReplacementDrills:
     """Selects the certificates of drills and measures their deployment. Only the leader records measurements."""
 
     state: ClusterState
+    directives: BulkDirectives
     reports: HostReportRegistry
     clock: Clock
 
@@ -63,7 +65,7 @@ class ReplacementDrills:
         }
         salt = str(
             max(
-                (int(operation_id) for operation_id, _ in self.state.operations.items() if operation_id.isdecimal()),
+                (int(operation_id) for operation_id, _ in self.directives.table.items() if operation_id.isdecimal()),
                 default=0,
             )
         )
@@ -76,14 +78,14 @@ class ReplacementDrills:
 
         Raises OutcomeUnknown.
         """
-        recorded = self.state.drill_deployment_times(operation)
+        recorded = self.directives.drill_deployment_times(operation)
         for key in operation.selector.keys:
             certificate = self.state.certificates.get(key)
             if key in recorded or certificate is None:
                 continue
             served_at = self._get_deployment_time_ms(operation, certificate)
             if served_at:
-                self.state.record_drill_deployment(operation, key, served_at - operation.started_at)
+                self.directives.record_drill_deployment(operation, key, served_at - operation.started_at)
         now = to_unix_milliseconds(self.clock.now())
         return operation.compute_running_time(now) >= MILLISECONDS_PER_DAY + max(
             operation.until - operation.started_at, 0
@@ -93,7 +95,7 @@ class ReplacementDrills:
         """Return the drill's deployment times: so far, or final if it has ended."""
         if operation.outcome is not None:
             return operation.outcome
-        times = sorted(self.state.drill_deployment_times(operation).values())
+        times = sorted(self.directives.drill_deployment_times(operation).values())
         if not times:
             return DrillResult(reached=0, first=0, median=0, last=0)
         return DrillResult(
@@ -102,7 +104,7 @@ class ReplacementDrills:
 
     def with_final_outcome(self, operation: BulkOperation) -> BulkOperation:
         """Return the operation with its final outcome, and a failure for each certificate that was not deployed."""
-        recorded = self.state.drill_deployment_times(operation)
+        recorded = self.directives.drill_deployment_times(operation)
         missed = [
             self._explain_missed_certificate(operation, key) for key in operation.selector.keys if key not in recorded
         ]

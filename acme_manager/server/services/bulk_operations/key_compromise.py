@@ -25,6 +25,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.progress import BulkProgressTracker
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
@@ -50,6 +51,7 @@ class KeyCompromiseActions:
     """
 
     deps: NodeDeps
+    directives: BulkDirectives
     operations: BulkOperations
     certificates: CertificateService
     leaked_keys: LeakedKeyTracker
@@ -147,7 +149,7 @@ class KeyCompromiseActions:
     ) -> BulkOperation | None:
         """Return a running operation that does the same as `draft`, and has not reached these certificates yet."""
         state = self.deps.state
-        for operation in state.open_operations:
+        for operation in self.directives.open:
             same = (operation.kind, operation.selector, operation.reason) == (
                 draft.kind,
                 draft.selector,

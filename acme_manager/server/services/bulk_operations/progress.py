@@ -32,6 +32,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.imported import describe_manual_step
 from acme_manager.server.services.runtime.queues import KeyBacklog
 from acme_manager.server.services.state.state import ClusterState
@@ -243,10 +244,12 @@ class BulkProgressTracker:
         ):
             self._renewed.add(key)
 
-    def compute_progress(self, is_ari_pending: Callable[[str], bool] | None = None) -> BulkOperationProgress:
+    def compute_progress(
+        self, directives: BulkDirectives, is_ari_pending: Callable[[str], bool] | None = None
+    ) -> BulkOperationProgress:
         """Return the progress at the last scan. `is_ari_pending` tells whether an ARI request for a key is open."""
         pending_keys = filter(is_ari_pending, self.candidates - self._ari_failed) if is_ari_pending else ()
-        removed = self._state.count_deleted_before_processing(self.operation)
+        removed = directives.count_deleted_before_processing(self.operation)
         renewals = ((key, self._state.renewals.get(key)) for key in sorted(self._failed)[:MAX_RECORDED_FAILURES])
         failures = [
             BulkOperationFailure(key=key, cause=renewal.cause, error=renewal.error)
@@ -256,7 +259,7 @@ class BulkProgressTracker:
         imported_keys = sorted(self._waiting_for_person)[: MAX_RECORDED_FAILURES - len(failures)]
         imported = filter(None, map(self._state.certificates.get, imported_keys))
         failures += [describe_manual_step(self.operation, certificate) for certificate in imported]
-        not_revoked = self._state.keys_with_revocation_skipped(self.operation)
+        not_revoked = directives.keys_with_revocation_skipped(self.operation)
         failures += [
             BulkOperationFailure(key=key, cause=NOT_REVOKED_CAUSE, error=_NOT_REVOKED_MESSAGE)
             for key in not_revoked[: MAX_RECORDED_FAILURES - len(failures)]
@@ -373,7 +376,10 @@ class BulkProgressTracker:
 class BulkProgressTrackerCache:
     """Keeps this node's progress trackers of unfinished operations. Each is created on first use."""
 
-    def __init__(self, state: ClusterState, clock: Clock, is_undeployed: UndeployedPredicate) -> None:
+    def __init__(
+        self, state: ClusterState, directives: BulkDirectives, clock: Clock, is_undeployed: UndeployedPredicate
+    ) -> None:
+        self._directives = directives
         self._state = state
         self._clock = clock
         self._is_undeployed = is_undeployed
@@ -386,7 +392,7 @@ class BulkProgressTrackerCache:
         with (
             state.certificates.watch_changes(self.mark_certificate_changed),
             state.renewals.watch_changes(self.mark_certificate_changed),
-            state.operations.watch_changes(self._drop_tracker_if_finished),
+            self._directives.table.watch_changes(self._drop_tracker_if_finished),
         ):
             yield
 
@@ -395,7 +401,7 @@ class BulkProgressTrackerCache:
         tracker = self._trackers.get(operation.id)
         if tracker is None:
             tracker = BulkProgressTracker(self._state, operation, self._clock, self._is_undeployed)
-            if self._state.operations.get(operation.id) is operation:  # else it may have ended: don't cache it
+            if self._directives.table.get(operation.id) is operation:  # else it may have ended: don't cache it
                 self._trackers[operation.id] = tracker
         await tracker.scan_changed_certificates()
         return tracker
@@ -406,6 +412,6 @@ class BulkProgressTrackerCache:
             tracker.unseen.add(key)
 
     def _drop_tracker_if_finished(self, operation_id: str) -> None:
-        operation = self._state.operations.get(operation_id)
+        operation = self._directives.table.get(operation_id)
         if operation is None or operation.state.is_final:
             self._trackers.pop(operation_id, None)

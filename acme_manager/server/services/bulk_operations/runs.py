@@ -37,9 +37,9 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.orders.causes import classify_issuance_error, clear_renewal_failures, record_renewal_failure
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.audit.certificates import describe_operation_origin
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
@@ -76,6 +76,7 @@ class BulkOperationRunner:
     """Executes the open bulk operations. Runs only on the leader, alongside the renewals, until its term ends."""
 
     _deps: NodeDeps
+    _directives: BulkDirectives
     _lifecycle: CertificateServices
     _operations: BulkOperations
     _open_orders: OpenOrders
@@ -113,7 +114,7 @@ class BulkOperationRunner:
         self._revocation_queue.reset_queues()
         self._on_operation_changed()
         with (
-            self._deps.state.operations.watch_changes(self._on_operation_changed),
+            self._directives.table.watch_changes(self._on_operation_changed),
             self._deps.state.certificates.watch_changes(self._mark_dirty),
             self._deps.state.renewals.watch_changes(self._mark_dirty),
             self._reports.watch_changes(self._mark_dirty),
@@ -141,9 +142,9 @@ class BulkOperationRunner:
             return
         self._dirty = False
         self._checked_at = began
-        for ended_id in self._run_states.keys() - {operation.id for operation in self._deps.state.open_operations}:
+        for ended_id in self._run_states.keys() - {operation.id for operation in self._directives.open}:
             self._drop_run_state(ended_id)
-        for operation in self._deps.state.open_operations:
+        for operation in self._directives.open:
             await self._check_operation(operation)
         self._revocation_queue.start_queued_revocations(self._nursery, self.wakeup.notify)
         self._cooldown_until = began + _SCAN_COOLDOWN_FACTOR * (trio.current_time() - began)
@@ -155,7 +156,7 @@ class BulkOperationRunner:
 
     def _mark_dirty(self, _key: str) -> None:
         self._dirty = True
-        if self._deps.state.open_operations:
+        if self._directives.open:
             self._schedule_wakeup()
 
     def _schedule_wakeup(self) -> None:
@@ -187,7 +188,7 @@ class BulkOperationRunner:
         if operation.state is BulkOperationState.RUNNING:
             await self._start_remaining_work(operation, run_state, tracker)
             await tracker.scan_changed_certificates()
-        progress = tracker.compute_progress(self._renewals.is_ari_refresh_pending)
+        progress = tracker.compute_progress(self._directives, self._renewals.is_ari_refresh_pending)
         unrevoked = self._open_orders.pending_revocation_count if operation.revokes else 0
         self._report_progress(operation, run_state, progress, unrevoked)
         run_state.already_busy_keys.intersection_update(self._deps.jobs.running_keys())
@@ -289,6 +290,7 @@ class BulkRevocationQueue:
     """Queues certificates to revoke and delete, by CA. Each is checked again just before its revocation."""
 
     _deps: NodeDeps
+    _directives: BulkDirectives
     _lifecycle: CertificateServices
     _queue: PerIssuerWorkQueue = attrs.field(init=False)
     _earlier_version_retry_at: dict[str, float] = attrs.field(factory=dict, init=False)  # monotonic time, by key
@@ -327,7 +329,7 @@ class BulkRevocationQueue:
         try:
             operation = None if certificate is None else self._find_revoking_operation(certificate)
             if certificate is not None and operation is not None:
-                with acting_for(describe_operation_origin(operation)):
+                with acting_for(operation.origin):
                     await self._lifecycle.deletion.delete(certificate.id, revoke=True, reason=operation.reason)
             elif certificate is not None:
                 await self._revoke_earlier_versions(certificate)
@@ -346,14 +348,14 @@ class BulkRevocationQueue:
         """Revoke the earlier versions that operations select by serial. The certificate's renewal is not affected."""
         key = certificate.id.key
         now = to_unix_milliseconds(self._deps.clock.now())
-        for operation in self._deps.state.open_operations:
+        for operation in self._directives.open:
             if operation.state is not BulkOperationState.RUNNING:
                 continue
             serials = operation.find_serials_to_revoke(certificate, now)
             if serials:
                 self._earlier_version_retry_at[key] = trio.current_time() + _EARLIER_VERSION_RETRY_SECONDS
                 try:
-                    with acting_for(describe_operation_origin(operation)):
+                    with acting_for(operation.origin):
                         await self._lifecycle.deletion.revoke_other_serials(certificate.id, serials, operation.reason)
                 except (Unavailable, StorageDenied) as error:
                     _log.warning(
@@ -367,7 +369,7 @@ class BulkRevocationQueue:
 
     def _find_revoking_operation(self, certificate: Certificate) -> BulkOperation | None:
         renewal = self._deps.state.get_renewal_state(certificate)
-        for operation in self._deps.state.open_operations:
+        for operation in self._directives.open:
             is_revoking = operation.state is BulkOperationState.RUNNING and operation.kind is BulkOperationKind.REVOKE
             if is_revoking and operation.is_pending_for(certificate, renewal):
                 return operation

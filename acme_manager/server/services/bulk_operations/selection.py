@@ -19,6 +19,7 @@ from acme_manager.domain.bulk_operations.confirmed_selection import (
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _DIGEST_BYTES = 16
@@ -43,7 +44,7 @@ async def require_previewed_selection(previewed_digest: str, certificates: Itera
 
 
 async def record_selection(
-    deps: NodeDeps, draft: BulkOperation, certificates: Iterable[Certificate]
+    deps: NodeDeps, directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
 ) -> ConfirmedSelection | None:
     """Return the record of an operation's certificates; None if the selector lists them, or no record is possible."""
     if draft.selector.lists_certificates or deps.ring.get_data_format() < formats.CONFIRMED_SELECTIONS:
@@ -55,7 +56,7 @@ async def record_selection(
         digests += compute_certificate_digests(certificate)
         if len(digests) > MAX_CONFIRMED_BYTES:
             return None
-    backdated_times = tuple(operation.started_at - 1 for operation in (*deps.state.open_operations, draft))
+    backdated_times = tuple(operation.started_at - 1 for operation in (*directives.open, draft))
     return ConfirmedSelection(digests=bytes(digests), backdated_times=backdated_times)
 
 

@@ -18,6 +18,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationState,
 )
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.runtime.bulk_operation_records import BULK_OPERATIONS, MAX_RETAINED_OPERATIONS
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -38,8 +39,8 @@ def _parse_operation_number(operation_id: str) -> int:
 class BulkOperationStore:
     """The stored bulk operations. Callers of `create` and `edit` serialize their writes, and confirm leadership."""
 
-    def __init__(self, deps: NodeDeps) -> None:
-        self._collection = deps.collections.open(BULK_OPERATIONS, deps.state.operations)
+    def __init__(self, deps: NodeDeps, directives: BulkDirectives) -> None:
+        self._collection = deps.collections.open(BULK_OPERATIONS, directives.table)
 
     def list_operations(self) -> Sequence[BulkOperation]:
         """Return all operations, newest first."""

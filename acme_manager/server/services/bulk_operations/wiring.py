@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.server.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
@@ -19,8 +20,17 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _IDLE_INTERVAL_SECONDS = 60.0  # if no operation and none of their certificates changes
 
 
+def install_bulk_directives(deps: NodeDeps) -> BulkDirectives:
+    """Make bulk operations the node's source of directives. Call this before building any service."""
+    directives = BulkDirectives(deps.ring, deps.state)
+    deps.state.directives = directives
+    deps.tasks.add_subscriptions(directives.table.subscribed)
+    return directives
+
+
 def build_bulk_operations(
     deps: NodeDeps,
+    directives: BulkDirectives,
     lifecycle: CertificateServices,
     open_orders: OpenOrders,
     renewals: RenewalScheduler,
@@ -41,9 +51,10 @@ def build_bulk_operations(
             installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)
         ),
     )
-    drills = ReplacementDrills(state=deps.state, reports=reports, clock=context.clock)
+    drills = ReplacementDrills(state=deps.state, directives=directives, reports=reports, clock=context.clock)
     operations = BulkOperations(
         deps=deps,
+        directives=directives,
         take_over=lifecycle.actions.take_over,
         previewer=previewer,
         drills=drills,
@@ -51,11 +62,12 @@ def build_bulk_operations(
     )
     runner = BulkOperationRunner(
         deps=deps,
+        directives=directives,
         lifecycle=lifecycle,
         operations=operations,
         open_orders=open_orders,
         renewals=renewals,
-        revocation_queue=BulkRevocationQueue(deps=deps, lifecycle=lifecycle),
+        revocation_queue=BulkRevocationQueue(deps=deps, directives=directives, lifecycle=lifecycle),
         reports=reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(context.registry),
     )

@@ -151,7 +151,7 @@ class CatalogueRowCache:
             stack.enter_context(self._downloads.watch_changes(self._mark_row_dirty))
             stack.enter_context(self._acme_orders.watch_changes(self._mark_row_dirty))
             stack.enter_context(self.reports.watch_changes(self._on_host_report))
-            stack.enter_context(state.operations.watch_changes(lambda _id: self._mark_all_rows_dirty()))
+            stack.enter_context(state.directives.watch_changes(lambda _id: self._mark_all_rows_dirty()))
             stack.enter_context(self._revoked.watch_changes(self._on_revocation))
             stack.enter_context(self.attempts.subscribed())
             stack.enter_context(self.health.watch_sources())
@@ -286,7 +286,7 @@ class CatalogueRowCache:
 
     def collect_condition_facts(self, certificate: Certificate, now: datetime) -> ConditionInputs:
         """Return the inputs from which a certificate's condition is computed."""
-        requirements = self.state.bulk_requirements_for(certificate)
+        requirements = self.state.directives.get_requirements(certificate)
         deployments = self.reports.get_deployment_totals(certificate)
         hosts = _OWN_CERTIFICATE_HOSTS if is_server_certificate(certificate) else deployments.hosts_by_status
         has_outdated_hosts = any(use.is_outdated for use in hosts)
@@ -309,10 +309,12 @@ class CatalogueRowCache:
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,
-            awaits_revocation=bool(requirements.hold_reason) and self.state.is_scheduled_for_revocation(certificate),
+            awaits_revocation=bool(requirements.hold_reason)
+            and self.state.directives.is_scheduled_for_revocation(certificate),
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
-            awaits_key_replacement=self.state.bulk_revocation_reason_for(certificate) is RevocationReason.keyCompromise,
+            awaits_key_replacement=self.state.directives.get_revocation_reason(certificate)
+            is RevocationReason.keyCompromise,
             has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=not certificate.is_key_on_server,

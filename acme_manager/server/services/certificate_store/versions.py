@@ -158,14 +158,14 @@ class RevokedSerials(RevocationLookup):
         """
         if self._compromised_keys.table.get(key_hash) is not None:
             return KeyStatus.COMPROMISED
-        if holder is not None and (self._state.is_key_disclosed(holder) or self._is_reported_by_operation(holder)):
+        if holder is not None and (self._state.is_key_disclosed(holder) or self._is_reported_by_directive(holder)):
             return KeyStatus.COMPROMISED
         return KeyStatus.UNKNOWN if self._compromised_keys.is_unreadable(key_hash) else KeyStatus.NOT_REPORTED
 
-    def _is_reported_by_operation(self, holder: Certificate) -> bool:
-        if self._state.bulk_revocation_reason_for(holder) is not RevocationReason.keyCompromise:
+    def _is_reported_by_directive(self, holder: Certificate) -> bool:
+        if self._state.directives.get_revocation_reason(holder) is not RevocationReason.keyCompromise:
             return False
-        return not (holder.csr and any(operation.same_key for operation in self._state.open_operations))
+        return not (holder.csr and any(directive.same_key for directive in self._state.directives.open))
 
     def reject_leaked_key(self, csr: str, certificate_key: str) -> None:
         """Raise InvalidRequest if a certificate may not get a CSR's key, before a request is queued or approved."""

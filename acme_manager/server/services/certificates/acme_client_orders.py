@@ -10,13 +10,13 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.bulk_operations.operation import NO_REQUIREMENTS
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateParams,
     StoredCertificate,
 )
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.renewal.directive import NO_REQUIREMENTS
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
@@ -106,8 +106,8 @@ class AcmeClientOrders:
         self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
         if current is not None:
-            revoke_reason = state.bulk_revocation_reason_for(current)
-            requirements = state.bulk_requirements_for(current)
+            revoke_reason = state.directives.get_revocation_reason(current)
+            requirements = state.directives.get_requirements(current)
             successor = replace(
                 changes.copy_editable_metadata(current, requested), renewal_count=current.renewal_count + 1
             )
@@ -145,4 +145,4 @@ class AcmeClientOrders:
         is_recent = abs(to_unix_milliseconds(now) - current.issued_at) < _DUPLICATE_ORDER_WINDOW_MS
         is_fresh = is_recent and validity is not None and now < validity.ari_deadline
         is_repeated = is_fresh and changes.is_same_client_request(current, requested)
-        return is_repeated and self.deps.state.bulk_requirements_for(current) == NO_REQUIREMENTS
+        return is_repeated and self.deps.state.directives.get_requirements(current) == NO_REQUIREMENTS

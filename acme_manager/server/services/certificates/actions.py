@@ -324,12 +324,12 @@ class CertificateService(CertificateReader):
             self.authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))
         else:
             self.authorization.authorize_certificate(caller, requested, request_approval=True)
-        requirements = self._state.bulk_requirements_for(current)
+        requirements = self._state.directives.get_requirements(current)
         requested = changes.apply_required_key_type(requested, current, requirements)
         check_csr_has_new_key(requirements, requested, current, reason)
         self.validate_csr_key(requested.csr, requested.key)
         revoke_reason = _choose_revocation_reason(
-            self._state.bulk_revocation_reason_for(current), revoke=params.revoke, reason=reason
+            self._state.directives.get_revocation_reason(current), revoke=params.revoke, reason=reason
         )
         return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
@@ -380,7 +380,7 @@ class CertificateService(CertificateReader):
             self._check_move(stored, params.move_to)
             self.authorization.check_limits_of_new_issuer(caller, replace(requested, issuer=params.move_to))
             return requested.with_renewal_issuer(params.move_to)
-        return changes.apply_issuer_move(requested, stored, self._state.bulk_requirements_for(stored))
+        return changes.apply_issuer_move(requested, stored, self._state.directives.get_requirements(stored))
 
     def _check_move(self, current: Certificate, issuer: str) -> None:
         """Raise InvalidRequest unless an edit can move a certificate to another issuer."""
@@ -393,7 +393,7 @@ class CertificateService(CertificateReader):
             reason = "it is imported: switch to automatic renewal instead ('acme-manager certificate automate')"
         elif self._deps.issuers.is_manual(issuer):
             reason = "that issuer is not a CA: import the next version instead"
-        elif self._state.bulk_requirements_for(current).move_to:
+        elif self._state.directives.get_requirements(current).move_to:
             reason = "a bulk operation is moving it: wait for the operation, or cancel the operation"
         else:
             return
@@ -424,10 +424,10 @@ class CertificateService(CertificateReader):
     async def renew(self, id: CertificateId, reason: str, *, quiet: bool = False) -> StoredCertificate:
         """Reissue a certificate unchanged: with the caller's CSR if there was one, else with a new key.
 
-        The current certificate stays valid and is served meanwhile; if a bulk operation requires it, it is revoked once
+        The current certificate stays valid and is served meanwhile; if a directive requires it, it is revoked once
         the new one is stored. `reason` is for the log; with `quiet`, the caller logs failures.
 
-        Raises CertificateNotFound, InvalidRequest if the issuer is no longer configured or a bulk operation forbids
+        Raises CertificateNotFound, InvalidRequest if the issuer is no longer configured or a directive forbids
         reusing the caller's CSR, OperationInProgress and the errors of IssuanceService.issue.
         """
         return await self.validate_and_run(id, partial(self._build_renewal_work, id, reason, quiet=quiet))
@@ -496,7 +496,7 @@ class CertificateService(CertificateReader):
 
     def validate_renewal(self, current: Certificate) -> Certificate:
         """Return the certificate that a renewal would order. Raises InvalidRequest if none can be ordered."""
-        requirements = self._state.bulk_requirements_for(current)
+        requirements = self._state.directives.get_requirements(current)
         requested = changes.apply_required_key_type(changes.build_reissue_request(current), current, requirements)
         requested = changes.apply_issuer_move(requested, current, requirements)
         _reject_acme_client_certificate(current)
@@ -532,7 +532,7 @@ class CertificateService(CertificateReader):
         """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
         current = self._store.get_metadata(self.resolve_id(id))
         requested = self.validate_renewal(current)
-        revoke_reason = self._state.bulk_revocation_reason_for(current)
+        revoke_reason = self._state.directives.get_revocation_reason(current)
         work = self.build_order_work(
             caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet, accepted_flaws=accepted_flaws
         )
@@ -557,9 +557,9 @@ class CertificateService(CertificateReader):
             raise
 
     def reject_order_on_hold(self, caller: Token | None, requested: Certificate) -> None:
-        """Raise NameOnHold after the restore of a backup, and Conflict if a bulk operation will revoke the certificate.
+        """Raise NameOnHold after the restore of a backup, and Conflict if a directive will revoke the certificate.
 
-        A successor would escape that operation. An ACME client may order anyway, as it could right after the
+        A successor would escape that directive. An ACME client may order anyway, as it could right after the
         revocation, and its earlier certificates are then revoked.
         """
         previous = self._state.certificates.get(requested.key)
@@ -567,11 +567,11 @@ class CertificateService(CertificateReader):
         if (
             previous is not None
             and requested.renewer is not Renewer.CLIENT
-            and self._state.is_scheduled_for_revocation(previous)
+            and self._state.directives.is_scheduled_for_revocation(previous)
         ):
             raise Conflict(
                 f"{shorten_id(previous.key)} can't be reissued, because "
-                f"{self._state.bulk_requirements_for(previous).hold_reason}: request a new certificate after the "
+                f"{self._state.directives.get_requirements(previous).hold_reason}: request a new certificate after the "
                 "revocation, or abort the operation (needs administrator rights)"
             )
 
@@ -589,7 +589,7 @@ class CertificateService(CertificateReader):
 
         Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
         """
-        applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
+        directive_ids = self._state.directives.open_ids
         previous = self._state.certificates.get(requested.id.key)
         self.reject_order_on_hold(caller, requested)
         if caller is not None:
@@ -626,7 +626,7 @@ class CertificateService(CertificateReader):
                         previous=previous,
                         revoke=revoke,
                         reason=reason,
-                        applied_operation_ids=applied_operation_ids,
+                        directive_ids=directive_ids,
                         accepted_flaws=accepted_flaws,
                     )
 
@@ -811,9 +811,9 @@ def _reject_unpausable_certificate(certificate: Certificate) -> None:
 
 
 def _choose_revocation_reason(
-    operation_reason: RevocationReason | None, *, revoke: bool, reason: RevocationReason | None = None
+    required_reason: RevocationReason | None, *, revoke: bool, reason: RevocationReason | None = None
 ) -> RevocationReason | None:
-    """Return the reason for revoking the old certificate, or None to keep it. A bulk operation may require it too."""
-    if not revoke or (reason is None and operation_reason is not None):
-        return operation_reason
+    """Return the reason for revoking the old certificate, or None to keep it. A directive may require it too."""
+    if not revoke or (reason is None and required_reason is not None):
+        return required_reason
     return RevocationReason.superseded if reason is None else reason

@@ -37,14 +37,14 @@ class LeakedKeyTracker:
     _key_hashes: dict[str, str] = attrs.field(factory=dict, init=False)  # by the certificate's fingerprint
 
     @asynccontextmanager
-    async def watch_operations(self) -> AsyncIterator[None]:
-        """Start a run whenever a bulk operation starts or ends."""
-        with self.deps.state.operations.watch_changes(lambda *_: self.wakeup.notify()):
+    async def watch_directives(self) -> AsyncIterator[None]:
+        """Start a run whenever a directive starts or ends."""
+        with self.deps.state.directives.watch_changes(lambda *_: self.wakeup.notify()):
             yield
 
     async def run_once(self) -> WorkerStats:
         """Compare the supplied keys with the compromised keys. Raises StorageUnavailable, NotLeader."""
-        if not self.deps.state.open_operations and not self.revoked.has_any_leaked_key():
+        if not self.deps.state.directives.open and not self.revoked.has_any_leaked_key():
             return {}
         with_supplied_keys = [
             certificate
@@ -66,10 +66,10 @@ class LeakedKeyTracker:
         return {"certificates checked": len(with_supplied_keys)}
 
     async def record_imported_key_if_leaked(self, batch: WriteBatch, certificate: Certificate) -> None:
-        """Refuse an imported key that an operation calls compromised. Revocation records all other keys."""
+        """Refuse an imported key that a directive calls compromised. Revocation records all other keys."""
         if not certificate.imported:
             return
-        if self.deps.state.bulk_revocation_reason_for(certificate) is not RevocationReason.keyCompromise:
+        if self.deps.state.directives.get_revocation_reason(certificate) is not RevocationReason.keyCompromise:
             return
         key_hash = await self._find_key_hash(certificate)
         if key_hash and self.revoked.get_key_status(key_hash) is not KeyStatus.COMPROMISED:
@@ -95,6 +95,6 @@ class LeakedKeyTracker:
         return (
             state.certificates.get(certificate.key) == certificate
             and not self.deps.jobs.is_running(certificate.key)
-            and state.bulk_revocation_reason_for(certificate) is not RevocationReason.keyCompromise
+            and state.directives.get_revocation_reason(certificate) is not RevocationReason.keyCompromise
             and not self.key_reuse.find_reason_to_replace_key(certificate)
         )

@@ -157,11 +157,11 @@ class CertificateMoves:
     def _check_stays_selected(self, current: Certificate, moved: Certificate) -> None:
         """Raise InvalidRequest if the certificate would escape a pending revocation or key replacement."""
         renewal = self.deps.state.get_renewal_state(current)
-        for operation in self.deps.state.open_operations:
-            escapes = operation.is_pending_for(current, renewal) and not operation.is_pending_for(moved, renewal)
-            if escapes and (operation.revokes or operation.requires_new_keys):
+        for directive in self.deps.state.directives.open:
+            escapes = directive.is_pending_for(current, renewal) and not directive.is_pending_for(moved, renewal)
+            if escapes and (directive.revokes or directive.requires_new_keys):
                 raise InvalidRequest(
-                    f"bulk operation {operation.id} has yet to replace or revoke {current.key}: wait for the "
+                    f"{directive.title} has yet to replace or revoke {current.key}: wait for the "
                     "operation, then transfer or rename the certificate"
                 )
 

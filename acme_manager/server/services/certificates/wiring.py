@@ -186,7 +186,7 @@ def _build_leaked_key_tracker(deps: NodeDeps, issuing: IssuanceService) -> Leake
     )
     leader_tasks = deps.tasks.on_leader
     worker = leader_tasks.make_periodic_loop(_TASK_INTERVAL_SECONDS, "leaked keys", tracker.run_once, tracker.wakeup)
-    leader_tasks.add_loops(wrap_loop_in_context(tracker.watch_operations, worker))
+    leader_tasks.add_loops(wrap_loop_in_context(tracker.watch_directives, worker))
     return tracker
 
 

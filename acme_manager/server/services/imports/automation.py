@@ -56,7 +56,7 @@ class RenewalAutomation:
         ordered = self.certificates.validate_changes(caller, build_order_params(current, params), current)
         # Anybody can make a certificate to import, so the new issuer's rules apply to all of its names.
         self.certificates.authorization.authorize_new_issuer(caller, ordered)
-        check_csr_has_new_key(self.deps.state.bulk_requirements_for(current), ordered, current)
+        check_csr_has_new_key(self.deps.state.directives.get_requirements(current), ordered, current)
         self.certificates.validate_csr_key(ordered.csr, ordered.key)
         requested = replace(ordered, issuer=current.issuer, renewal_count=current.renewal_count + 1)
         return self.certificates.build_order_work(

@@ -115,7 +115,9 @@ class CertificateImporter:
         else:
             requested = replace(requested, renewal_count=current.certificate.renewal_count + 1 if current else 0)
             stored = self.orders.build_new_version(requested, chain.pem, key.private_key, target.version)
-            revocation_reason = self.deps.state.bulk_revocation_reason_for(current.certificate) if current else None
+            revocation_reason = (
+                self.deps.state.directives.get_revocation_reason(current.certificate) if current else None
+            )
         result = ImportResult(
             certificate=stored.certificate,
             review=review,

@@ -269,7 +269,7 @@ class OrderRateLimiter:
 
     def _needs_new_key(self, certificate: Certificate) -> bool:
         refused = self._state.get_renewal_state(certificate).cause == REFUSED_KEY
-        return bool(refused or certificate.revoked_at or self._state.bulk_requirements_for(certificate).new_key)
+        return bool(refused or certificate.revoked_at or self._state.directives.get_requirements(certificate).new_key)
 
     def _refund_usage(self, batch: WriteBatch, spent: Usage) -> None:
         key = spent.id.key

@@ -56,7 +56,7 @@ class _Refusal:
     """The last of `count` candidates from one issuer that were refused as the successor of a version."""
 
     requested: Certificate
-    operation_ids: tuple[str, ...]
+    directive_ids: tuple[str, ...]
     candidate: Candidate
     flaws: Sequence[Flaw]
     count: int
@@ -159,22 +159,22 @@ class OrderAcceptance:
     def _list_implied_flaws(
         self, current: StoredCertificate | None, requested: Certificate, issuer: str
     ) -> Collection[FlawKind]:
-        """Return what a person has accepted by an edit, a bulk operation or the choice of the issuer."""
+        """Return what a person has accepted by an edit, a directive or the choice of the issuer."""
         if current is None:
             return ()
         accepted = self._checker.list_flaws_accepted_with_issuer(current.certificate, issuer)
         if (requested.next_issuer, requested.profile) != (current.certificate.next_issuer, current.certificate.profile):
             accepted |= {FlawKind.NOT_FOR_SERVERS}  # the chosen issuer or profile may be for client certificates
         return (
-            accepted | _ACCEPTED_BY_REQUEST if self._is_edit_or_bulk_work(current.certificate, requested) else accepted
+            accepted | _ACCEPTED_BY_REQUEST if self._is_edit_or_directed(current.certificate, requested) else accepted
         )
 
-    def _is_edit_or_bulk_work(self, current: Certificate, requested: Certificate) -> bool:
+    def _is_edit_or_directed(self, current: Certificate, requested: Certificate) -> bool:
         if _is_edit(current, requested):
             return True
         state = self._deps.state
         renewal = state.get_renewal_state(current)
-        return any(operation.is_pending_for(current, renewal) for operation in state.open_operations)
+        return any(directive.is_pending_for(current, renewal) for directive in state.directives.open)
 
     def _find_primary_ca_id(self, record: OrderRecord, current: StoredCertificate | None) -> str:
         """Return `Certificate.primary_ca`. A failover must not make an unaccepted change of the CA acceptable."""
@@ -197,12 +197,12 @@ class OrderAcceptance:
         refusals = self._refusals.setdefault((current.key, current.fingerprint), {})
         count = refusals[issuer].count + 1 if issuer in refusals else 1
         now = self._deps.clock.now()
-        # A person who has repaired the CA may repeat an edit or bulk work once without a pause.
-        counted = count - 1 if self._is_edit_or_bulk_work(current, record.certificate) else count
+        # A person who has repaired the CA may repeat an edit or a directive once without a pause.
+        counted = count - 1 if self._is_edit_or_directed(current, record.certificate) else count
         pause = last_resort.compute_order_pause(current, counted, now) if needs_pause and counted else timedelta()
         refusals[issuer] = _Refusal(
             requested=record.certificate,
-            operation_ids=record.applied_operation_ids,
+            directive_ids=record.directive_ids,
             candidate=candidate,
             flaws=verdict.blocking,
             count=count,
@@ -223,8 +223,8 @@ class OrderAcceptance:
             return
         has_same_ca = refusal.candidate.ca == self._checker.find_configured_ca(issuer)
         is_same_order = has_same_ca and refusal.candidate.names == record.certificate.identifiers
-        has_new_operation = not set(record.applied_operation_ids).issubset(refusal.operation_ids)
-        is_new_work = has_new_operation and self._is_edit_or_bulk_work(current.certificate, record.certificate)
+        has_new_directive = not set(record.directive_ids).issubset(refusal.directive_ids)
+        is_new_work = has_new_directive and self._is_edit_or_directed(current.certificate, record.certificate)
         if not is_same_order or is_new_work or _is_edit(refusal.requested, record.certificate):
             return
         verdict = self._check(record, current, refusal.candidate)

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import ChangedField
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import (
     METADATA_ONLY_FIELDS,
     REISSUE_FIELDS,
@@ -19,6 +18,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, extract_csr_signed_content
+from acme_manager.domain.renewal.directive import RenewalRequirements
 from acme_manager.domain.text.comma_lists import split_comma_list
 
 _USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA_ONLY_FIELDS)
@@ -27,7 +27,7 @@ _USER_SETTABLE_FIELDS = ("domain", *REISSUE_FIELDS, "san", "key_type", *METADATA
 def fields_requiring_reissue(current: Certificate, requested: Certificate, move_to: str = "") -> Sequence[str]:
     """Return the changed fields that require another certificate; none if only metadata changes.
 
-    `move_to` is the edit's parameter. `requested.moved_to` may come from a bulk operation, which places its own order.
+    `move_to` is the edit's parameter. `requested.moved_to` may come from a directive, which places its own order.
     """
     fields = ["domain"] if current.identifiers[0] != requested.identifiers[0] else []
     fields += [field for field in REISSUE_FIELDS if getattr(current, field) != getattr(requested, field)]
@@ -127,9 +127,7 @@ def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     }
 
 
-def apply_issuer_move(
-    requested: Certificate, current: Certificate, requirements: BulkOperationRequirements
-) -> Certificate:
+def apply_issuer_move(requested: Certificate, current: Certificate, requirements: RenewalRequirements) -> Certificate:
     """Direct a request to the issuer that the certificate was or is being moved to, unless it names a new issuer."""
     return (
         requested.with_renewal_issuer(requirements.move_to or current.next_issuer)
@@ -139,9 +137,9 @@ def apply_issuer_move(
 
 
 def apply_required_key_type(
-    requested: Certificate, current: Certificate, requirements: BulkOperationRequirements
+    requested: Certificate, current: Certificate, requirements: RenewalRequirements
 ) -> Certificate:
-    """Apply the key type that a bulk operation requires, unless the request has a CSR or changes the type itself."""
+    """Apply the key type that a directive requires, unless the request has a CSR or changes the type itself."""
     keeps_key_type = requested.is_key_on_server and _effective_key_type(requested) == _effective_key_type(current)
     return (
         replace(requested, key_type=requirements.new_key_type)

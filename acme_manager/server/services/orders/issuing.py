@@ -121,14 +121,14 @@ class IssuanceService:
         previous: Certificate | None = None,
         revoke: RevocationReason | None = None,
         reason: str,
-        applied_operation_ids: tuple[str, ...] = (),
+        directive_ids: tuple[str, ...] = (),
         accepted_flaws: frozenset[FlawKind] = frozenset(),
     ) -> StoredCertificate:
         """Obtain and store a certificate. If `revoke` gives a reason, then revoke the certificate that it replaces.
 
         `previous` is the certificate at the time of the request: labels that were edited since are preserved, unless
-        the request changes them too. `reason` is for the log. `applied_operation_ids` are the bulk operations that were
-        open at the time of the request.
+        the request changes them too. `reason` is for the log. `directive_ids` are the directives that were open at the
+        time of the request.
 
         Raises the errors of the steps of ports.Issuer, and StorageUnavailable as long as nothing has been issued.
         """
@@ -143,9 +143,7 @@ class IssuanceService:
             recovered = await self._recover_interrupted_order(requested, current, version)
             if isinstance(recovered, StoredCertificate):
                 return recovered
-            record = recovered or await self._create_order_record(
-                requested, current, version, applied_operation_ids, revoke
-            )
+            record = recovered or await self._create_order_record(requested, current, version, directive_ids, revoke)
             order = ActiveOrder(
                 record=attrs.evolve(
                     record,
@@ -291,7 +289,7 @@ class IssuanceService:
         requested: Certificate,
         current: StoredCertificate | None,
         version: int,
-        applied_operation_ids: tuple[str, ...],
+        directive_ids: tuple[str, ...],
         revoke: RevocationReason | None,
     ) -> OrderRecord:
         csr = parse_csr(requested.csr).der if requested.csr else b""
@@ -309,7 +307,7 @@ class IssuanceService:
             if requested.moved_to
             else None,
             replaces=find_replaced_leaf(requested, current),
-            applied_operation_ids=applied_operation_ids,
+            directive_ids=directive_ids,
             origin=get_current_origin(),
             order=PlacedOrder(""),
         )
@@ -532,11 +530,11 @@ class IssuanceService:
             ca=ca,
             primary_ca=primary_ca,
         )
-        effective_issued_at = self.deps.state.effective_issue_time(
+        effective_issued_at = self.deps.state.directives.compute_issue_time(
             certificate,
             to_unix_milliseconds(issued_at),
-            record.applied_operation_ids,
-            is_first_version=not record.expected,
+            record.directive_ids,
+            record.expected,
         )
         replaced = current.certificate if current else self.deps.state.certificates.get(requested.key)
         uid = choose_uid(certificate, replaced, self.deps.ring.get_data_format())

@@ -86,7 +86,7 @@ class KeyReusePolicy:
             return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
         if not current.is_key_on_server:
             return KeyDecision(keep=True, reason="renewals use the CSR that the host sent")
-        key_type = self._state.bulk_requirements_for(current).new_key_type or current.key_type
+        key_type = self._state.directives.get_requirements(current).new_key_type or current.key_type
         return self._decide_for_order(msgspec.structs.replace(current, key_type=key_type), current)
 
     def _decide_for_order(self, requested: Certificate, current: Certificate) -> KeyDecision:
@@ -122,7 +122,7 @@ class KeyReusePolicy:
             return "the key was exposed"
         if renewal.cause == REFUSED_KEY:
             return "the CA refused the key"
-        for operation in self._state.open_operations:
-            if operation.requires_new_keys and operation.is_pending_for(current, renewal):
-                return f"bulk operation {operation.id} replaces the key"
+        for directive in self._state.directives.open:
+            if directive.requires_new_keys and directive.is_pending_for(current, renewal):
+                return f"{directive.title} replaces the key"
         return ""

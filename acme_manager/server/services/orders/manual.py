@@ -113,7 +113,7 @@ class ManualOrders:
             csr=b"",
             private_key=private_key,
             expected=version,
-            applied_operation_ids=tuple(operation.id for operation in self._deps.state.open_operations),
+            directive_ids=self._deps.state.directives.open_ids,
             order=PlacedOrder(""),
         )
         return self._issuing.build_stored_certificate(record, IssuedChain(chain, ""), self._deps.clock.now())

@@ -33,7 +33,6 @@ from acme_manager.server.dns.challenge import TxtRecord, parse_txt_challenge_rec
 from acme_manager.server.dns.propagation import RecordVisibility
 from acme_manager.server.dns.removal_check import STILL_VISIBLE_REASON, confirm_removals
 from acme_manager.server.dns.solver import DnsSolverFactory
-from acme_manager.server.services.audit.certificates import describe_operation_origin
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.store import CertificateStore
@@ -154,11 +153,11 @@ class OpenOrders:
 
     async def finish_stored_order(self, record: OrderRecord) -> None:
         """Finish an order whose certificate is stored: revoke the old one if requested, and delete the record."""
-        self.to_revoke.add(record.certificate.id.key)  # keeps bulk operations from finishing early
+        self.to_revoke.add(record.certificate.id.key)  # keeps directives from finishing early
         try:
             await self._revoke_replaced_certificates(record)
         except AcmeManagerError as error:
-            # The record stays, so that this is retried (services/bulk_operations/runs.py), by the next leader too.
+            # The record stays, so that this is retried, by the next leader too.
             _log.error(
                 "the new certificate is stored, but the old certificate is not revoked yet; the revocation will be "
                 "retried. If this repeats, fix the cause given in the error field",
@@ -184,21 +183,21 @@ class OpenOrders:
             and version.info.version <= record.expected
             and (
                 record.revoke is not None
-                or self.deps.state.bulk_revocation_reason_for(version.stored.certificate) is not None
+                or self.deps.state.directives.get_revocation_reason(version.stored.certificate) is not None
             )
         ]
 
     def _may_need_revocation(self, record: OrderRecord) -> bool:
-        operations = self.deps.state.open_operations
+        directives = self.deps.state.directives.open
         return bool(record.expected) and (
-            record.revoke is not None or any(operation.revokes for operation in operations)
+            record.revoke is not None or any(directive.revokes for directive in directives)
         )
 
     async def _revoke_replaced_certificates(self, record: OrderRecord) -> None:
-        """Revoke the replaced certificate and its predecessors if requested, even by a later bulk operation.
+        """Revoke the replaced certificate and its predecessors if requested, even by a later directive.
 
-        Only a user can tell whether an ACME client still uses some of them, so these are skipped and listed in the bulk
-        operation's progress.
+        Only a user can tell whether an ACME client still uses some of them, so these are skipped and reported to
+        the directives' source.
         """
         if not self._may_need_revocation(record):
             return
@@ -209,14 +208,14 @@ class OpenOrders:
         old = None if stored is None else stored.certificate
         origin = record.origin
         if reason is None and old is not None:
-            reason = state.bulk_revocation_reason_for(old)
-            for operation in state.open_operations:
-                if operation.revokes and operation.is_pending_for(old, state.get_renewal_state(old)):
-                    origin = describe_operation_origin(operation)
+            reason = state.directives.get_revocation_reason(old)
+            for directive in state.directives.open:
+                if directive.revokes and directive.is_pending_for(old, state.get_renewal_state(old)):
+                    origin = directive.origin
         if reason is None:
             return
         revoke_all = record.certificate.renewer is not Renewer.CLIENT or (
-            old is not None and state.is_scheduled_for_revocation(old)
+            old is not None and state.directives.is_scheduled_for_revocation(old)
         )
         leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
         with acting_for(origin):
@@ -231,7 +230,7 @@ class OpenOrders:
                 serials=skipped_serials,
             )
         if skipped_serials and old is not None:
-            state.record_revocation_skipped(old)
+            state.directives.record_revocation_skipped(old)
 
     async def delete_record(self, record: OrderRecord | None) -> None:
         """Delete the record of a finished order. A storage failure is only logged."""

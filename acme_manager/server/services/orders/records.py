@@ -59,7 +59,7 @@ class OrderRecord:
     revoke: RevocationReason | None = None  # why to revoke the certificate of that version once the new one is stored
     replaces: str = attrs.field(default="", repr=False)  # PEM of the leaf that the order tells the CA it replaces
     fallback_request: Certificate | None = None  # the certificate as requested from a fallback issuer
-    applied_operation_ids: tuple[str, ...] = ()  # the bulk operations that were open at the request
+    directive_ids: tuple[str, ...] = ()  # the directives that were open at the request
     origin: AuditOrigin = SYSTEM_ORIGIN  # who has requested the certificate
     reason: str = ""  # why the certificate was requested
     accepted_flaws: frozenset[FlawKind] = frozenset()  # by the person who has requested a renewal
@@ -204,7 +204,7 @@ def _record_to_json(record: OrderRecord) -> dict[str, Any]:
         "order_instead": _diff_fallback_fields(requested, certificate_to_json(record.fallback_request))
         if record.fallback_request
         else None,
-        "order_heeded": list(record.applied_operation_ids),
+        "order_heeded": list(record.directive_ids),
         "order_origin": msgspec.to_builtins(record.origin),
         "order_reason": record.reason,
         "private_key": record.private_key,
@@ -237,7 +237,7 @@ def _record_from_json(value: Mapping[str, Any]) -> OrderRecord:
             expected=int(value["order_expected"]),
             revoke=_parse_revocation_reason(reason_code) if value.get("order_revoke") else None,
             fallback_request=_parse_fallback_request(value, certificate),
-            applied_operation_ids=tuple(value.get("order_heeded") or ()),
+            directive_ids=tuple(value.get("order_heeded") or ()),
             origin=msgspec.convert(value.get("order_origin") or {}, AuditOrigin),
             reason=value.get("order_reason") or "",
             accepted_flaws=frozenset(kind for kind in FlawKind if kind in value.get("order_accepted_flaws", ())),

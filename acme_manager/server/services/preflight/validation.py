@@ -17,7 +17,6 @@ from acme_manager.common.storage.keys import validate_certificate_id
 from acme_manager.common.util.concurrency import compute_in_thread
 from acme_manager.domain.access.restrictions import check_token_restrictions, reject_installed_certificate
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.bulk_operations.operation import BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import (
     REQUEST_FIELDS,
     Certificate,
@@ -52,6 +51,7 @@ from acme_manager.domain.limits.sizes import (
     count_utf8_bytes,
     validate_field_sizes,
 )
+from acme_manager.domain.renewal.directive import RenewalRequirements
 from acme_manager.domain.renewal.plan import parse_renewal_window
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.validation_errors import ValidationErrorCollector
@@ -256,7 +256,7 @@ def check_csr_or_key_type(params: CertificateParams, identifiers: tuple[Identifi
 
 
 def check_csr_has_new_key(
-    requirements: BulkOperationRequirements,
+    requirements: RenewalRequirements,
     requested: Certificate,
     existing: Certificate,
     reason: RevocationReason | None = None,

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from acme_manager.common.config.model import Config
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import clear_list_incrementally
-from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationRequirements
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.renewal.calendar import parse_renewal_calendar
+from acme_manager.domain.renewal.directive import Directive, RenewalRequirements
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
@@ -40,7 +40,7 @@ class _PlanningInputs(msgspec.Struct, frozen=True, eq=False):
 
     config: Config
     policy: RenewalPolicy
-    operations: Sequence[BulkOperation]
+    directives: Sequence[Directive]
 
 
 class _CachedListEntry(msgspec.Struct, kw_only=True, eq=False, gc=False):
@@ -50,7 +50,7 @@ class _CachedListEntry(msgspec.Struct, kw_only=True, eq=False, gc=False):
     state: RenewalState
     inputs: _PlanningInputs
     has_issuer: bool
-    requirements: BulkOperationRequirements
+    requirements: RenewalRequirements
     valid_until: datetime | None  # afterwards the plan depends on the time; None: it never does
     record: bytes
     renewal: bytes
@@ -82,9 +82,9 @@ class RenewalPlanner:
 
     def _current_inputs(self) -> _PlanningInputs:
         config = self._settings.config
-        operations = self._state.open_operations
+        directives = self._state.directives.open
         inputs = self._inputs
-        if inputs is None or inputs.config is not config or inputs.operations is not operations:
+        if inputs is None or inputs.config is not config or inputs.directives is not directives:
             if inputs is not None and inputs.config.common is config.common:
                 policy = inputs.policy
             else:
@@ -93,21 +93,23 @@ class RenewalPlanner:
                     common.renewal_windows, common.renewal_freezes, common.renewal_timezone
                 )
                 policy = RenewalPolicy(window=common.cert_days_renewal, calendar=calendar)
-            inputs = self._inputs = _PlanningInputs(config, policy, operations)
+            inputs = self._inputs = _PlanningInputs(config, policy, directives)
         return inputs
 
     def plan_renewal(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Return when to renew a certificate; None if it has no expiry date, or its renewal is paused or on hold."""
-        return self._plan_with_requirements(certificate, self._state.bulk_requirements_for(certificate), now)
+        return self._plan_with_requirements(certificate, self._state.directives.get_requirements(certificate), now)
 
     def is_paused(self, certificate: Certificate) -> bool:
         """Return True if the renewal is paused, and nothing overrides the pause."""
         return certificate.renewal_paused and _is_pause_in_effect(
-            certificate, self._state.get_renewal_state(certificate), self._state.bulk_requirements_for(certificate)
+            certificate,
+            self._state.get_renewal_state(certificate),
+            self._state.directives.get_requirements(certificate),
         )
 
     def _plan_with_requirements(
-        self, certificate: Certificate, requirements: BulkOperationRequirements, now: datetime
+        self, certificate: Certificate, requirements: RenewalRequirements, now: datetime
     ) -> RenewalPlan | None:
         state = self._state.get_renewal_state(certificate)
         if _is_pause_in_effect(certificate, state, requirements):
@@ -132,7 +134,7 @@ class RenewalPlanner:
 
     def describe_renewal(self, certificate: Certificate) -> Mapping[str, Any]:
         """Return the `renewal` member of a certificate's metadata."""
-        requirements = self._state.bulk_requirements_for(certificate)
+        requirements = self._state.directives.get_requirements(certificate)
         planned = self._plan_with_requirements(certificate, requirements, self._clock.now())
         return _build_renewal_json(
             certificate,
@@ -177,7 +179,7 @@ class RenewalPlanner:
             entry = None
         if entry is not None and entry.inputs is inputs:
             return entry
-        requirements = self._state.bulk_requirements_for(certificate)
+        requirements = self._state.directives.get_requirements(certificate)
         configured = self.has_issuer(certificate, requirements)
         if entry is None or (entry.inputs.policy, entry.has_issuer, entry.requirements) != (
             inputs.policy,
@@ -208,14 +210,14 @@ class RenewalPlanner:
         entry.inputs = inputs
         return entry
 
-    def has_issuer(self, certificate: Certificate, requirements: BulkOperationRequirements) -> bool:
+    def has_issuer(self, certificate: Certificate, requirements: RenewalRequirements) -> bool:
         """Return whether a renewal has an issuer: an ACME client, or a person, chooses one each time."""
         issuer = requirements.move_to or certificate.next_issuer
         return certificate.renewer is not Renewer.SERVER or issuer in self._settings.config.issuers
 
 
-def _is_pause_in_effect(certificate: Certificate, state: RenewalState, requirements: BulkOperationRequirements) -> bool:
-    """Return True if the renewal is paused. Revocations, defects, leaked keys and bulk operations override a pause."""
+def _is_pause_in_effect(certificate: Certificate, state: RenewalState, requirements: RenewalRequirements) -> bool:
+    """Return True if the renewal is paused. Revocations, defects, leaked keys and directives override a pause."""
     if not certificate.renewal_paused or requirements.force_reason or requirements.hold_reason:
         return False
     return not (certificate.revoked_at or state.is_unusable or state.forced or state.cause == REFUSED_KEY)
@@ -224,7 +226,7 @@ def _is_pause_in_effect(certificate: Certificate, state: RenewalState, requireme
 def _build_renewal_json(
     certificate: Certificate,
     state: RenewalState,
-    requirements: BulkOperationRequirements,
+    requirements: RenewalRequirements,
     planned: RenewalPlan | None,
     *,
     configured: bool,

@@ -54,7 +54,6 @@ from acme_manager.domain.renewal.plan import (
     count_unusable_versions,
     get_validity_period,
 )
-from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.renewal.ari import AriPoller
@@ -157,7 +156,7 @@ class RenewalScheduler:
         with (
             self._state.certificates.watch_changes(self._on_certificate_changed),
             self._state.renewals.watch_changes(self._on_certificate_changed),
-            self._state.operations.watch_changes(self._on_bulk_operation_changed),
+            self._state.directives.watch_changes(self._on_directive_changed),
         ):
             async with run_in_background() as nursery:
                 self._nursery = nursery
@@ -230,8 +229,8 @@ class RenewalScheduler:
         self._scheduled_policy = None
         self._last_summary_at = self._clock.now()
 
-    def _on_bulk_operation_changed(self, _operation_id: str) -> None:
-        """Plan everything again, since a bulk operation has changed."""
+    def _on_directive_changed(self, _directive_id: str) -> None:
+        """Plan everything again, since a directive has changed."""
         self._scheduled_policy = None
         self.wakeup.notify()
 
@@ -410,14 +409,14 @@ class RenewalScheduler:
         if renewal.forced or renewal.cause == REFUSED_KEY or self._state.is_key_disclosed(certificate):
             return True
         return any(
-            operation.is_pending_for(certificate, renewal)
-            for operation in self._state.open_operations
-            if operation.is_emergency or operation.reason is RevocationReason.keyCompromise
+            directive.is_pending_for(certificate, renewal)
+            for directive in self._state.directives.open
+            if directive.is_urgent
         )
 
     async def _run_renewal(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
         key = certificate.id.key
-        operation_ids_at_start = {operation.id for operation in self._state.open_operations}
+        directive_ids_at_start = set(self._state.directives.open_ids)
         renewal = self._state.get_renewal_state(certificate)
         unusable_count = count_unusable_versions(certificate, renewal, self._clock.now())
         try:
@@ -435,8 +434,8 @@ class RenewalScheduler:
             self._metrics.count_success(issuer)
             self._clear_renewal_state(certificate)
             self._record_unusable_predecessors(key, unusable_count)
-            # If an operation has started meanwhile, another run may be needed.
-            if operation_ids_at_start.issuperset(operation.id for operation in self._state.open_operations):
+            # If a directive has started meanwhile, another run may be needed.
+            if directive_ids_at_start.issuperset(self._state.directives.open_ids):
                 self._delay_if_already_due(key)
         finally:
             self._budgets.release(key)

@@ -39,7 +39,7 @@ def prevent_key_reuse(
     if current is None or current.serial == certificate.serial:
         revoked.retire_key(batch, stored)
         return
-    keeps_keys = any(operation.same_key for operation in deps.state.open_operations)
+    keeps_keys = any(directive.same_key for directive in deps.state.directives.open)
     if leaked and not keeps_keys and current.csr and csrs_have_same_key(current.csr, certificate.csr):
         require_new_key(deps, current, "an earlier certificate with the same key was revoked for key compromise")
 

@@ -7,7 +7,7 @@ request to storage, and work while it is unavailable.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, TypeVar
@@ -22,15 +22,6 @@ from acme_manager.common.ports.cluster import Cluster, SharedMap
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token, token_from_json, token_to_json
-from acme_manager.domain.bulk_operations.operation import (
-    NO_REQUIREMENTS,
-    BulkOperation,
-    BulkOperationKind,
-    BulkOperationRequirements,
-    compute_bulk_requirements,
-    compute_effective_issue_time,
-    find_required_revocation_reason,
-)
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     certificate_to_json,
@@ -48,8 +39,8 @@ from acme_manager.domain.renewal.plan import (
     renewal_state_from_json,
     renewal_state_to_json,
 )
-from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.go_json import encode_go_json
+from acme_manager.server.services.state.directives import DirectiveSource
 from acme_manager.server.services.state.loading import CertificateLoadProgress
 from acme_manager.server.services.state.serials import SerialIndex
 from acme_manager.server.services.state.tables import (
@@ -67,9 +58,6 @@ T = TypeVar("T")
 _CERTIFICATE_PREFIX = "certificate/"
 TOKEN_PREFIX = "token/"  # noqa: S105 a key prefix
 TEAM_PREFIX = "team/"
-_GONE_PREFIX = "gone/"  # + "<bulk operation ID>/<key>" of a certificate that was deleted before it was processed
-_SERVED_PREFIX = "served/"  # likewise, for a drill's deployed certificate; the value is the delay in ms
-_SPARED_PREFIX = "spared/"  # likewise, for a replaced certificate whose predecessors were not all revoked
 _COMPLETE_KEY = "complete"  # holds the map version at which a leader had read everything from storage
 _ACCESS_LOADED_KEY = "access-loaded"  # likewise, for the records that authorize and validate writes
 
@@ -97,7 +85,7 @@ class ClusterState:
             shared, TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
         )
         self.token_index = TokenIndex(self.tokens)
-        self.operations = ReplicatedTable(SharedMapRecords(shared, "operation/", BulkOperation))
+        self.directives = DirectiveSource()  # a feature replaces the source before any service is built
         # By the certificate's key:
         self.renewals = _make_json_replicated_table(
             shared, "renewal/", self._decode_renewal_state, renewal_state_to_json
@@ -105,10 +93,8 @@ class ClusterState:
         self.disclosures = ReplicatedTable(SharedMapRecords(shared, "disclosed/", KeyDisclosure))
         self.teams = ReplicatedTable(SharedMapRecords(shared, TEAM_PREFIX, Team))  # by owner
         self.team_index = TeamIndex(self.teams)
-        self.operations.add_listener(self._invalidate_open_operations)
         self.keys_with_pasted_private_key: set[str] = set()  # certificates whose map entry contains a private key
         self._known_clean_entries: Mapping[str, bytes] = {}  # checked for private keys, and being published
-        self._open_operations: tuple[BulkOperation, ...] | None = ()
         self.preloaded_tables: set[ReplicatedTable[Any]] = set()  # of collections, filled without a leader
         self.loaded = trio.Event()
         self._loaded_certificates: Sized = self.certificates
@@ -124,7 +110,6 @@ class ClusterState:
             self.certificates.subscribed(),
             self.tokens.subscribed(),
             self.renewals.subscribed(),
-            self.operations.subscribed(),
             self.disclosures.subscribed(),
             self.teams.subscribed(),
             self.serials.subscribed(),
@@ -154,52 +139,11 @@ class ClusterState:
     def unpublish_certificate(self, key: str, *, revoked: bool = False) -> None:
         """Remove a deleted certificate from every node. Raises OutcomeUnknown."""
         with unavailable_as_outcome_unknown():
-            if self.open_operations and (certificate := self.certificates.get(key)) is not None:
-                self._record_deleted_before_processing(certificate, revoked=revoked)
+            certificate = self.certificates.get(key)
+            if certificate is not None:
+                self.directives.record_deletion(certificate, revoked=revoked)
             self.certificates.entries.remove(key)
             self.publish_renewal_state(key, EMPTY_RENEWAL_STATE)
-
-    def _record_deleted_before_processing(self, certificate: Certificate, *, revoked: bool) -> None:
-        """Record which bulk operations will never process a certificate. A revocation satisfies revoke operations."""
-        renewal_state = self.get_renewal_state(certificate)
-        for operation in self.open_operations:
-            is_pending = (
-                operation.is_pending_for(certificate, renewal_state)
-                or operation.find_serials_awaiting_renewal(certificate, 0)
-                or operation.find_serials_to_revoke(certificate, 0)
-            )
-            if is_pending and not (revoked and operation.kind is BulkOperationKind.REVOKE):
-                self._shared.put(f"{_GONE_PREFIX}{operation.id}/{certificate.id.key}", b"1")
-
-    def count_deleted_before_processing(self, operation: BulkOperation) -> int:
-        """Return how many certificates were deleted before an unfinished bulk operation processed them."""
-        start = f"{_GONE_PREFIX}{operation.id}/"
-        keys = (key.removeprefix(start) for key, _ in self._shared.items(start))
-        return sum(self.certificates.get(key) is None for key in keys)  # others have been restored or requested again
-
-    def record_revocation_skipped(self, old: Certificate) -> None:
-        """Record that bulk operations have not revoked a replaced certificate. Raises OutcomeUnknown."""
-        with unavailable_as_outcome_unknown():
-            for operation in self.open_operations:
-                # The CA's renewal information for the old certificate is no longer available.
-                selected = attrs.evolve(operation, selector=attrs.evolve(operation.selector, ari=False))
-                if operation.revoke and selected.is_pending_for(old, EMPTY_RENEWAL_STATE):
-                    self._shared.put(f"{_SPARED_PREFIX}{operation.id}/{old.id.key}", b"1")
-
-    def keys_with_revocation_skipped(self, operation: BulkOperation) -> Sequence[str]:
-        """Return the keys of certificates whose predecessors an unfinished bulk operation has not revoked."""
-        start = f"{_SPARED_PREFIX}{operation.id}/"
-        return [key.removeprefix(start) for key, _ in self._shared.items(start)]
-
-    def record_drill_deployment(self, operation: BulkOperation, key: str, elapsed_ms: int) -> None:
-        """Publish how long a drill's certificate took to be deployed. Raises OutcomeUnknown."""
-        with unavailable_as_outcome_unknown():
-            self._shared.put(f"{_SERVED_PREFIX}{operation.id}/{key}", b"%d" % elapsed_ms)
-
-    def drill_deployment_times(self, operation: BulkOperation) -> Mapping[str, int]:
-        """Return the deployment time in milliseconds of each deployed certificate of a drill, by key."""
-        start = f"{_SERVED_PREFIX}{operation.id}/"
-        return {key.removeprefix(start): int(value) for key, value in self._shared.items(start)}
 
     def get_renewal_state(self, certificate: Certificate) -> RenewalState:
         """Return the renewal state of this exact certificate, not of its predecessor."""
@@ -229,60 +173,9 @@ class ClusterState:
             expires=expires,
         )
 
-    @property
-    def open_operations(self) -> tuple[BulkOperation, ...]:
-        """Operations that are running or paused."""
-        if self._open_operations is None:
-            self._open_operations = tuple(
-                operation for _, operation in self.operations.items() if not operation.state.is_final
-            )
-        return self._open_operations
-
-    def bulk_requirements_for(self, certificate: Certificate) -> BulkOperationRequirements:
-        """Return the requirements that open bulk operations place on this exact certificate."""
-        if not (operations := self.open_operations):
-            return NO_REQUIREMENTS
-        return compute_bulk_requirements(operations, certificate, self.get_renewal_state(certificate))
-
     def get_renewal_issuer(self, certificate: Certificate) -> str:
         """Return the issuer that is to renew a certificate, which may be the target of a running move."""
-        return self.bulk_requirements_for(certificate).move_to or certificate.next_issuer
-
-    def bulk_revocation_reason_for(self, old: Certificate) -> RevocationReason | None:
-        """Return the reason with which bulk operations revoke a certificate after its replacement, or None."""
-        return find_required_revocation_reason(self.open_operations, old, self.get_renewal_state(old))
-
-    def is_scheduled_for_revocation(self, certificate: Certificate) -> bool:
-        """Return whether an operation is going to revoke and delete a certificate."""
-        renewal_state = self.get_renewal_state(certificate)
-        return any(
-            operation.kind is BulkOperationKind.REVOKE and operation.is_pending_for(certificate, renewal_state)
-            for operation in self.open_operations
-        )
-
-    def effective_issue_time(
-        self, new: Certificate, now: int, applied_operation_ids: Collection[str], *, is_first_version: bool
-    ) -> int:
-        """Return when a new certificate counts as issued, for operations (domain/bulk_operations/operation.py)."""
-        previous = self.certificates.get(new.key)
-        operations = []
-        for operation in self.open_operations:
-            if previous is None:  # a new leader may not have loaded the predecessor yet
-                is_successor = not is_first_version
-            else:
-                is_successor = operation.is_pending_for(previous, self.get_renewal_state(previous))
-            # A confirmed selection can't have the new certificate, so the filters decide about a successor.
-            operations.append(attrs.evolve(operation, confirmed=None) if is_successor else operation)
-        return compute_effective_issue_time(operations, new, self.get_renewal_state(new), now, applied_operation_ids)
-
-    def remove_progress_of_ended_operations(self) -> None:
-        """Remove the entries about single certificates of bulk operations that have ended. Raises OutcomeUnknown."""
-        open_ids = {operation.id for operation in self.open_operations}
-        with unavailable_as_outcome_unknown():
-            for prefix in (_GONE_PREFIX, _SPARED_PREFIX, _SERVED_PREFIX):
-                for key, _ in list(self._shared.items(prefix)):
-                    if key.removeprefix(prefix).partition("/")[0] not in open_ids:
-                        self._shared.remove(key)
+        return self.directives.get_requirements(certificate).move_to or certificate.next_issuer
 
     def get_team(self, owner: str) -> Team:
         """Return an owner's team settings, or the defaults."""
@@ -384,9 +277,6 @@ class ClusterState:
         if certificate is not None and certificate.fingerprint == state.leaf:
             return replace(state, leaf=certificate.fingerprint)  # the same text in memory
         return state
-
-    def _invalidate_open_operations(self, _id: str) -> None:
-        self._open_operations = None
 
     def preserve_token_read_limit(self, token: Token) -> Token:
         """Return the token with its previous read limit, because a leader of the first release drops that field."""

@@ -52,7 +52,7 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
     made, own = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
     assert own.csr == parse_csr(own.certificate.csr).der
     assert own.fallback_request == replace(own.certificate, issuer="other", dns_challenge="", http_challenge="kvring")
-    assert (own.revoke, own.applied_operation_ids, own.expected, len(own.order.traces)) == (
+    assert (own.revoke, own.directive_ids, own.expected, len(own.order.traces)) == (
         RevocationReason.superseded,
         ("7",),
         2,
@@ -61,7 +61,7 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
     assert (made.private_key, made.certificate.name, bool(made.csr)) == ("a key", "shop", True)
     async with open_harness(storage, lead=False, load=False) as harness:
         await harness.base.collections.reconcile(after_rollback=True)
-        operation = harness.state.operations.get("7")
+        operation = harness.operations.directives.table.get("7")
         assert operation is not None
         assert (len(operation.selector.serials), operation.failures[0].cause) == (30, "caa")
         verdict = await harness.audit.verify_hash_chain()
@@ -83,9 +83,9 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
     async with open_harness(storage, lead=False, load=False) as harness:
         await harness.base.collections.reconcile(after_rollback=True)
         await harness.reconciler.resync()
-        assert [(operation.kind, operation.selector.all) for _, operation in harness.state.operations.items()] == [
-            ("renew", True)
-        ]
+        assert [
+            (operation.kind, operation.selector.all) for _, operation in harness.operations.directives.table.items()
+        ] == [("renew", True)]
         verdict = await harness.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (8, ())
         certificates = {f"certificates/{key}": certificate for key, certificate in harness.state.certificates.items()}

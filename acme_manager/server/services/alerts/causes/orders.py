@@ -108,7 +108,7 @@ class OrderCauses:
         if condition.cause:
             return ""
         if condition.code is ConditionCode.HELD:
-            operation_id = self._cluster_state.bulk_requirements_for(case.about).held_by
+            operation_id = self._cluster_state.directives.get_requirements(case.about).held_by
             return self._installation.find_active(f"operation {operation_id}")
         if condition.code is ConditionCode.WAITING and self._cluster_state.get_renewal_state(case.about).waits_for:
             return self._find_rate_limit(case)

@@ -94,7 +94,7 @@ class RenewalObstacleTracker:
         version = (
             limits,
             blockers.pauses,
-            self.state.operations.change_count,
+            self.state.directives.open,
             compute_coarse_version(rows, now.timestamp()),
         )
         if version == self._rate_limits_version:

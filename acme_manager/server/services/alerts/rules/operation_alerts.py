@@ -22,7 +22,7 @@ async def find_paused_operations(state: NodeState) -> Iterable[Problem]:
     An operation for compromised keys is critical at once, because a restore pauses operations unasked.
     """
     problems = []
-    for operation in state.cluster_state.open_operations:
+    for operation in state.sources.operations.open:
         since = from_unix_milliseconds(operation.since)
         is_critical = operation.reason is RevocationReason.keyCompromise
         if operation.state is BulkOperationState.PAUSED and (is_critical or state.now - since >= _MAX_QUIET_PAUSE):

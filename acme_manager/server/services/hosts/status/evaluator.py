@@ -345,7 +345,7 @@ class HostEvaluator:
 
     def get_rollout(self, facts: CertificateFacts) -> Rollout:
         """Return the deadlines for the hosts that don't serve a certificate yet."""
-        inputs = (facts, self.state.renewals.get(facts.key), self.state.open_operations, self.plans.policy)
+        inputs = (facts, self.state.renewals.get(facts.key), self.state.directives.open, self.plans.policy)
         cached = self._rollouts.get(facts.key)
         if cached is None or not all(map(operator.is_, cached[0], inputs)):
             if len(self._rollouts) >= _MAX_CACHED_CERTIFICATES:

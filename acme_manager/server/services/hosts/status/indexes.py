@@ -36,7 +36,7 @@ class HostIndexes:
         state.certificates.add_listener(self._on_certificate_changed)
         state.tokens.add_listener(lambda token_id: self._invalidate(Input.TOKEN, token_id))
         state.renewals.add_listener(lambda key: self._invalidate(Input.RENEWAL_STATE, key))
-        state.operations.add_listener(lambda _id: self._invalidate(Input.RENEWAL_POLICY))
+        state.directives.add_listener(lambda _id: self._invalidate(Input.RENEWAL_POLICY))
         evaluator.reports.add_host_listener(self._on_host_changed)
         evaluator.reports.add_revocation_listener(lambda serial: self._invalidate(Input.REVOCATION, serial))
 

@@ -15,7 +15,6 @@ from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.server.services.audit.certificates import describe_operation_origin
 from acme_manager.server.services.audit.context import acting_for
 from tests.unit.server.api.audit.helpers import BODY, entries, open_audited
 from tests.unit.server.api.harness import Api
@@ -73,8 +72,8 @@ async def test_actor_filter_finds_the_revocations_of_a_bulk_operation() -> None:
     async with open_audited() as api:
         await call(api, "POST", "certificate", api.token(), json=BODY)
         await call(api, "POST", "operations/renew", json={"ari": True})
-        (operation,) = api.harness.state.open_operations
-        with acting_for(describe_operation_origin(operation)):
+        (operation,) = api.harness.state.directives.open
+        with acting_for(operation.origin):
             stored = await api.harness.certificates.get(CertificateId("alice", "test", "a.example"))
             await api.harness.removal.revocations.revoker.revoke(stored)
         assert [(entry["action"], entry["actor_name"]) for entry in await entries(api, "?actor=API+key")] == [
@@ -111,8 +110,8 @@ async def test_work_of_an_operation_names_its_token() -> None:
         headers = api.token(token_name="ci", purpose="deploy job")
         await call(api, "POST", "certificate", headers, json=BODY)
         await call(api, "POST", "certificate/replace-key", headers, json=BODY)
-        (operation,) = api.harness.state.open_operations
-        with acting_for(describe_operation_origin(operation)):
+        (operation,) = api.harness.state.directives.open
+        with acting_for(operation.origin):
             await api.harness.removal.delete(
                 CertificateId("alice", "test", "a.example"), revoke=True, reason=RevocationReason.superseded
             )

@@ -267,7 +267,7 @@ async def test_lock_out_revokes_the_deleted_certificate_of_a_host_and_spares_its
         )
         assert response.status_code < 300, await response.get_data()
         assert [cert for cert, _ in api.harness.ca.revoked] == [held.cert]
-        assert not api.harness.state.open_operations
+        assert not api.harness.state.directives.open
 
 
 async def test_previous_release_token_follows_its_original_certificates() -> None:

@@ -56,7 +56,7 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             (CertificateSelector(owners=("alice", "bob")), ""),
             (CertificateSelector(all=True), ""),
         ):
-            harness.state.operations.publish("1", attrs.evolve(operation, selector=selector))
+            harness.operations.directives.table.publish("1", attrs.evolve(operation, selector=selector))
             assert _get_owner(harness, "operation.pause", "1") == owner
 
 

@@ -61,11 +61,14 @@ class Operating:
 def make_runner(harness, renewals, registry) -> BulkOperationRunner:
     return BulkOperationRunner(
         deps=harness.base,
+        directives=harness.operations.directives,
         lifecycle=harness.services.certificates,
         operations=harness.operations,
         open_orders=harness.issuing.open_orders,
         renewals=renewals,
-        revocation_queue=BulkRevocationQueue(deps=harness.base, lifecycle=harness.services.certificates),
+        revocation_queue=BulkRevocationQueue(
+            deps=harness.base, directives=harness.operations.directives, lifecycle=harness.services.certificates
+        ),
         reports=harness.services.hosts.reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(registry),
     )

@@ -146,10 +146,10 @@ async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_cloc
         running, progress = await operating.get_status()
         assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
         assert (
-            state.bulk_requirements_for(get_metadata_for_serial(theirs, "a1")).force_reason
+            state.directives.get_requirements(get_metadata_for_serial(theirs, "a1")).force_reason
             == "key replacement (operation 1)"
         )
-        assert state.bulk_requirements_for(theirs).force_reason == ""  # that certificate was not selected
+        assert state.directives.get_requirements(theirs).force_reason == ""  # that certificate was not selected
         state.publish_certificate(replace(theirs, others=f"a1:1:{until}:replaced"))
         await trio.sleep(10)
         finished, progress = await operating.get_status()
@@ -579,7 +579,7 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async def before(step: str) -> None:
-        began = operating.renewing.harness.state.operations.get("1") is not None
+        began = operating.renewing.harness.operations.directives.table.get("1") is not None
         if step == "order" and began and operating.renewing.ca.requests[-1].identifiers[0].value == "1.example":
             raise IssuanceFailed(
                 "refused: caa", AcmeProblemDocument(type="urn:ietf:params:acme:error:caa", detail="no")

@@ -103,7 +103,7 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
         there = left(operating)
         assert 7 < there < 23
         operations = operating.renewing.harness.operations
-        operating.renewing.harness.state.operations.unpublish(running.id)
+        operating.renewing.harness.operations.directives.table.unpublish(running.id)
         await operating.renewing.harness.base.collections.reconcile(after_rollback=True)  # only storage has it
         assert operations.get_operation(running.id) == running
         await operations.change_state(running.id, BulkOperationState.PAUSED)

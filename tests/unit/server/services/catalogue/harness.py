@@ -17,6 +17,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -103,6 +104,7 @@ def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
     """Set up a node whose initial state has these certificates."""
     shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
     state, reports = ClusterState(shared), make_host_registry(shared, clock)
+    state.directives = BulkDirectives(shared, state)
     catalogue = _catalogue(shared, state, settings, clock, reports)
     evaluator = HostEvaluator(state=state, reports=reports, plans=RenewalPlanner(state, settings, clock), clock=clock)
     shelf = CatalogueSetup(
@@ -115,7 +117,7 @@ def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
         evaluator=evaluator,
         hosts=HostCatalogue(evaluator, HostIndexes(evaluator, settings), lambda: ""),
     )
-    with state.subscribed(), reports.serials.subscribed(), reports.subscribed():
+    with state.subscribed(), state.directives.table.subscribed(), reports.serials.subscribed(), reports.subscribed():
         shelf.keep(*certificates)
         state.loaded.set()
         with catalogue.watch_state():

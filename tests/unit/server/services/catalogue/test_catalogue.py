@@ -230,9 +230,9 @@ async def test_a_condition_changes_with_time_and_with_everything_that_it_depends
             total=1,
             since=0,
         )
-        shelf.state.operations.publish("1", operation)
+        shelf.state.directives.table.publish("1", operation)
         assert await code() is ConditionCode.HELD
-        shelf.state.operations.unpublish("1")
+        shelf.state.directives.table.unpublish("1")
         assert await code() is ConditionCode.UNSEEN
         shelf.settings.apply_config(attrs.evolve(shelf.settings.config, issuers={}))
         assert await code() is ConditionCode.NO_ISSUER

@@ -27,7 +27,7 @@ async def test_record_preserves_revocation_reason_and_open_operations(
     certificate = Certificate(owner="alice", issuer="test", domain="example.com")
     order = PlacedOrder("https://ca/1")
     record = OrderRecord(
-        certificate=certificate, csr=b"csr", expected=3, revoke=revoke, applied_operation_ids=("7", "9"), order=order
+        certificate=certificate, csr=b"csr", expected=3, revoke=revoke, directive_ids=("7", "9"), order=order
     )
     await order_records.write(record)
     assert await order_records.read_all() == [record]
@@ -39,7 +39,7 @@ async def test_old_record_is_read_with_its_only_revocation_reason() -> None:
     value = {"owner": "alice", "issuer": "test", "domain": "example.com", "order_url": "u", "order_csr": ""}
     await storage.put(KEY, {**value, "order_expected": 1, "order_revoke": True}, expected=0)
     (record,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
-    assert (record.revoke, record.applied_operation_ids) == (RevocationReason.superseded, ())
+    assert (record.revoke, record.directive_ids) == (RevocationReason.superseded, ())
 
 
 async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_replaced() -> None:

@@ -390,9 +390,9 @@ async def test_page_shows_running_work_and_ca_capacity() -> None:
         steps = [badge.text for badge in page.id("progress").all(class_="status") if badge.text.startswith("Step")]
         assert (len(steps), steps[0]) == (3, "Step 3 of 6")
         assert "300 of 300 new orders used, one more available in" in page.id("limits").text
-        ((id, operation),) = api.harness.state.operations.items()
+        ((id, operation),) = api.harness.operations.directives.table.items()
         for kind in BulkOperationKind:
-            api.harness.state.operations.put(id, attrs.evolve(operation, kind=kind))
+            api.harness.operations.directives.table.put(id, attrs.evolve(operation, kind=kind))
             page = await (await administrator(api)).get()
             assert f"{kind.capitalize()} 60 certificates" in page.id("progress").text
 
