@@ -29,7 +29,20 @@ class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
         return self.is_active and bool(self.certificates)
 
 
-class AcmeClientQueries(Protocol):
+class OrderingClients(Protocol):
+    """What orders and the audit log need to know about the clients that order their own certificates."""
+
+    def get_account_token_id(self, account_id: str) -> str:
+        """Return the ID of an account's token, or an empty string if the account has none."""
+
+    def is_client_disconnected(self, order_id: str) -> bool:
+        """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""
+
+    def is_patient_client(self, program: str) -> bool:
+        """Return whether a client waits for a slow order. `program` is the product in its User-Agent."""
+
+
+class AcmeClientQueries(OrderingClients, Protocol):
     """Read-only queries about the accounts and orders of ACME clients."""
 
     async def list_accounts(self, account_ids: Sequence[str]) -> Sequence[AcmeAccountSummary]:
@@ -44,17 +57,11 @@ class AcmeClientQueries(Protocol):
     def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
         """Return the origin of each account of a token that has not ended, by ID. None stands for unknown."""
 
-    def get_account_token_id(self, account_id: str) -> str:
-        """Return the ID of an account's token, or an empty string if the account has none."""
-
     def find_effective_token(self, account_id: str) -> Token | None:
         """Return the token that authorizes an account's orders; None if the account can't order."""
 
     async def has_client_changed_account(self, certificate: Certificate) -> bool:
         """Return True if a certificate's ACME client has registered again, and has ordered the same names since."""
-
-    def is_client_disconnected(self, order_id: str) -> bool:
-        """Return whether the client of an order is no longer connected to any node. Call this only on the leader."""
 
     def get_renewal_loops(self) -> Mapping[str, str]:
         """Return the address of a client that renews in a loop, by the key of the certificate."""

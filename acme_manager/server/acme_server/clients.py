@@ -12,6 +12,7 @@ from acme_manager.common.ports.acme_clients import AcmeAccountSummary, AcmeClien
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.acme_server.client_behaviors import waits_for_minutes
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
@@ -96,6 +97,10 @@ class AcmeClientRegistry(AcmeClientAdministration):
     @override
     def get_account_token_id(self, account_id: str) -> str:
         return self.accounts.get_account_token_id(account_id)
+
+    @override
+    def is_patient_client(self, program: str) -> bool:
+        return waits_for_minutes(program)
 
     @override
     def is_client_disconnected(self, order_id: str) -> bool:

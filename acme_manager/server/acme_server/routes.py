@@ -143,9 +143,7 @@ async def get_renewal_info(certificate_id: str) -> Response:
 async def _get_renewal_info_of_deleted_certificate(certificate_id: str) -> Response:
     """Answer for a certificate without a record: the leader knows the deleted certificates that are still valid."""
     now = current_services().clock.now()
-    copies = await current_services().certificates.deletion.revocations.find_by_serial(
-        extract_serial_from_ari_id(certificate_id), ()
-    )
+    copies = await current_services().revocation.actions.find_by_serial(extract_serial_from_ari_id(certificate_id), ())
     stored = next(
         (copy.stored for copy in copies if copy.stored and leaf_matches_ari_id(copy.stored.cert, certificate_id)), None
     )

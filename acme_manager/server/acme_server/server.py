@@ -359,7 +359,7 @@ class AcmeRevocationHandler:
         else:  # a record last written by an earlier release does not list its other versions
             overlapping = await self.acme.serials.find_by_overlapping_names(_get_certificate_names(leaf))
             candidate_ids = [certificate.id for certificate in overlapping[:_MAX_CERTIFICATES_SEARCHED]]
-        versions = await self.services.certificates.deletion.revocations.find_by_serial(serial, candidate_ids)
+        versions = await self.services.revocation.actions.find_by_serial(serial, candidate_ids)
         return next(
             (
                 version

@@ -32,7 +32,7 @@ from acme_manager.server.http_server.requests.auth import has_bearer_authorizati
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.certificates.declarations import DeclarationChecker, DeclarationResult
+from acme_manager.server.services.certificates.declarations import DeclarationResult
 from acme_manager.server.services.endpoints.declarations import check_endpoint_declarations
 
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
@@ -174,14 +174,7 @@ async def check_declarations() -> Response:
                 f"'{field}' has more than {_MAX_DECLARATIONS_PER_LIST} entries: send several requests", field
             )
     services = current_services()
-    checker = DeclarationChecker(
-        services.access.teams,
-        services.access.tokens,
-        services.certificates.actions,
-        services.certificate_moves,
-        services.limits.rate_limits,
-        token,
-    )
+    checker = services.make_declaration_checker(token)
     credentials = await check_dns_credentials_declarations(params.dns_credentials)
     issuers = await check_issuer_declarations(params.issuers, params.dns_credentials)
     checker.expect_settings(issuers, credentials)

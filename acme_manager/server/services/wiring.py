@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import attrs
 from prometheus_client import CollectorRegistry
@@ -15,58 +16,62 @@ from acme_manager.common.ports.cluster import Cluster, ClusterPort
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
+from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.wiring import AccessServices, build_access_services
-from acme_manager.server.services.activity.wiring import ActivityServices, make_activity_services
+from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.alerts.wiring import AlertServices, make_alert_services
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.audit.wiring import make_audit_log
 from acme_manager.server.services.backup.wiring import BackupServices, build_backup_services
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.server.services.bulk_operations.wiring import build_bulk_operations, install_bulk_directives
 from acme_manager.server.services.catalogue.wiring import CatalogueServices, build_catalogue_services
+from acme_manager.server.services.certificates.acme_client_orders import AcmeClientOrders
 from acme_manager.server.services.certificates.cleanup import StorageCleanup
+from acme_manager.server.services.certificates.declarations import DeclarationChecker
+from acme_manager.server.services.certificates.interrupted_requests import schedule_interrupted_requests
 from acme_manager.server.services.certificates.moves import CertificateMoves
+from acme_manager.server.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.server.services.certificates.renewal_preview import RenewalPreviewer
 from acme_manager.server.services.certificates.wiring import (
     CertificateServices,
-    build_certificate_services,
     build_storage_cleanup,
-    schedule_interrupted_requests,
 )
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
+from acme_manager.server.services.core import CorePorts, CoreServices, build_core
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.dane.wiring import make_tlsa_monitor
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.discovery.wiring import build_discovery_inventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.wiring import EndpointServices, build_endpoint_services
 from acme_manager.server.services.get_started import DismissedChecklistSteps
+from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.wiring import (
     HostServices,
     build_host_enrollment,
     build_host_indexes,
-    build_host_reports,
     build_host_services,
-    build_host_token_binder,
 )
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
-from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.impact.wiring import build_impact_analyzer
 from acme_manager.server.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.server.services.installation_size import InstallationSize
 from acme_manager.server.services.issuer_settings.service import IssuerSettingsService
-from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.server.services.issuer_settings.wiring import build_issuer_settings_service
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
@@ -74,27 +79,26 @@ from acme_manager.server.services.issuers.renewability_monitor import Renewabili
 from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.leader.storage_preview import StorageSwitchPreview
-from acme_manager.server.services.leader.wiring import LeaderServices, make_leader_services
-from acme_manager.server.services.limits.wiring import LimitServices, build_limit_services
+from acme_manager.server.services.leader.wiring import LeaderServices
+from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.node_checks.wiring import HealthServices, make_health_services
 from acme_manager.server.services.notifications.notifier import Notifier
 from acme_manager.server.services.notifications.receiver_store import ReceiverStore
 from acme_manager.server.services.notifications.silencer import Silencer
 from acme_manager.server.services.notifications.silences import Silences
 from acme_manager.server.services.notifications.wiring import make_notifier_and_dispatcher
-from acme_manager.server.services.orders.wiring import build_issuance_service
+from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
 from acme_manager.server.services.private_ca.administration import PrivateCaService
 from acme_manager.server.services.private_ca.records import PrivateCaRecords
-from acme_manager.server.services.private_ca.recovered_revocations import RecoveredRevocationHandler
-from acme_manager.server.services.private_ca.revalidation import CertificateRevalidator
-from acme_manager.server.services.renewal.wiring import RenewalServices, build_renewal_services
+from acme_manager.server.services.private_ca.wiring import build_private_ca_service
+from acme_manager.server.services.renewal.wiring import RenewalServices
 from acme_manager.server.services.reports.compliance import ComplianceReporter
-from acme_manager.server.services.revocation.wiring import build_revocation_service
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
 from acme_manager.server.services.runtime.dependencies import NodeContext, NodeDeps
-from acme_manager.server.services.runtime.jobs import JobRunner
+from acme_manager.server.services.runtime.jobs import CertificateJobSpec, JobRunner
 from acme_manager.server.services.runtime.readiness import (
     DependencyHealthTracker,
     HealthCheck,
@@ -106,6 +110,8 @@ from acme_manager.server.services.state.access_changes import AccessChangeLog
 from acme_manager.server.services.state.dirty_log import DirtyLog
 from acme_manager.server.services.state.startup import StartupRequestGate
 from acme_manager.server.services.state.state import ClusterState
+
+_APPROVAL_QUEUE_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one folder
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
@@ -124,12 +130,18 @@ class Services:
     health: HealthServices
     hosts: HostServices
     limits: LimitServices
+    orders: OrderServices
     renewal: RenewalServices
+    revocation: RevocationServices
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
     audit: AuditLog
     certificate_audit: CertificateAudit
+    client_orders: AcmeClientOrders
+    queued_requests: ApprovalRequestQueue
+    discovery: DiscoveryInventory
+    make_declaration_checker: Callable[[Token | None], DeclarationChecker]  # for one request
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
     operations: BulkOperations
@@ -228,109 +240,96 @@ def make_services(
 ) -> NodeParts:
     """Create everything between the adapters and the API. Starts nothing."""
     context = deps.context
-    directives = install_bulk_directives(deps)
-    activity = make_activity_services(deps)
-    host_reports = build_host_reports(deps)
-    downloads = DownloadedCopies(deps, activity.fetches, host_reports)
-    deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
-    audit = make_audit_log(deps, acme_clients)
-    certificate_audit = CertificateAudit(deps, audit)
-    limits = build_limit_services(deps, activity.progress)
-    revocations = build_revocation_service(deps, activity.progress, certificate_audit)
-    shared_keys = revocations.revoker.signer.shared_keys
-    endpoints = EndpointRegistry(deps)
 
+    # The parts of features that implement the core's ports
+    directives = install_bulk_directives(deps)
+    endpoints = EndpointRegistry(deps)
+    owners = OwnerDirectory(deps.state, context.settings, endpoints.endpoints)
+    teams = TeamStore(deps, owners)
+    approvals = Approvals(deps, teams)
+
+    def build_manual_order(
+        requested: Certificate, revoke: RevocationReason | None
+    ) -> CertificateJobSpec[StoredCertificate]:
+        return imports.orders.build_work(requested, revoke)  # `imports` needs the core
+
+    ports = CorePorts(
+        approvals=approvals,
+        clients=acme_clients,
+        endpoints=endpoints,
+        build_manual_order=build_manual_order,
+        read_revocation_time=PrivateCaRecords(deps.collections).read_revocation_time,
+    )
+
+    # The core
+    core = build_core(deps, owners, ports)
+    activity = core.activity
+    audit = core.audit
+    certificates = core.certificates
+    orders = core.orders
+
+    # Administration, and previews of changes
     async def analyze_revocations(tokens: Sequence[Token]) -> Sequence[Impact]:
         return await impact.analyze_tokens(tokens, ImpactAction.REVOKE)  # `impact` needs the access services
 
-    owners = OwnerDirectory(deps.state, context.settings, endpoints.endpoints)
     access = build_access_services(
-        deps, owners, audit, activity, acme_clients, revocations.unrevoked, shared_keys, analyze_revocations
-    )
-    host_token_binder = build_host_token_binder(deps, access, audit)
-    version_checker = VersionChecker(
-        deps=deps,
-        revoked=revocations.versions.revoked,
-        reports=host_reports,
-        fetches=activity.fetches,
-        endpoints=endpoints,
-    )
-    issuing = build_issuance_service(
         deps,
-        revocations,
-        limits,
-        activity.progress,
-        activity.attempts,
-        before_create=host_token_binder.update_bindings,
-        version_checker=version_checker,
+        audit,
+        activity,
+        core.revocation,
+        owners=owners,
+        teams=teams,
+        tokens=core.tokens,
+        users=core.offboarded_users,
+        restore_reviews=core.restore_reviews,
+        approvals=approvals,
         acme_clients=acme_clients,
+        analyze_revocations=analyze_revocations,
     )
-    lifecycle = build_certificate_services(
-        deps, issuing, limits, access, audit, reports=host_reports, token_binder=host_token_binder
-    )
-    read_revocation_time = PrivateCaRecords(deps.collections).read_revocation_time
-    renewal = build_renewal_services(deps, lifecycle.actions, issuing.store, limits.budgets, read_revocation_time)
+    enrollment = build_host_enrollment(deps, access)
+    downloads = DownloadedCopies(deps, activity.fetches, core.host_reports)
+    impact, host_access = _build_impact_analysis(deps, core, enrollment, downloads, acme_clients, endpoints)
+    preflight = build_preflight_checker(deps, activity.attempts, core.limits, certificates.authorization)
+    moves = _build_certificate_moves(deps, core, owners)
+    schedule_interrupted_requests(deps, orders, certificates, moves, access)
 
-    async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
-        return await impact.list_other_users(certificate, host)  # `impact` needs `host_access`
+    # Optional features
+    operations = build_bulk_operations(deps, directives, core, impact)
+    queued_requests = _build_approval_queue(deps, core, access)
+    imports = build_import_services(deps, core, impact)
+    private_cas = build_private_ca_service(deps, core, impact)
+    discovery = build_discovery_inventory(deps)
+    endpoint_services = build_endpoint_services(deps, endpoints, discovery, private_cas, orders.store)
+    tlsa = make_tlsa_monitor(deps, core.host_reports, orders.store, orders.key_reuse)
+    client_orders = _build_client_orders(deps, core)
 
-    host_access = HostAccessInspector(
-        list_other_users=list_other_users,
-        deps=deps,
-        reports=host_reports,
-        enrollment=build_host_enrollment(deps, access),
-        revocations=revocations,
-        csrs=lifecycle.actions.manual_orders.csrs,
-        audit=audit,
-    )
-    side_effects = SideEffectFinder(
-        unrevoked=revocations.unrevoked,
-        deps=deps,
-        is_key_pinned=issuing.key_reuse.is_pinned,
-        shared_keys=shared_keys,
-        archive=revocations.archiver.archive,
-    )
-    impact = build_impact_analyzer(
-        deps,
-        downloads,
-        host_access,
-        lifecycle.authorization,
-        acme_clients,
-        side_effects,
-        version_checker,
-    )
-    operations = build_bulk_operations(
-        deps, directives, lifecycle, issuing.open_orders, renewal.scheduler, limits.budgets, host_reports, impact
-    )
-    issuer_settings = IssuerSettingsStore(deps)
-    leader = make_leader_services(deps, issuing, lifecycle, access, issuer_settings.apply_as_new_leader)
-    host_indexes = build_host_indexes(deps, host_reports, renewal.plans)
-    catalogue = build_catalogue_services(deps, activity, renewal.plans, host_reports, host_indexes, downloads)
+    # Status, backups and alerts, which cover both the core and the features
+    host_indexes = build_host_indexes(deps, core.host_reports, core.renewal.plans)
+    catalogue = build_catalogue_services(deps, core, discovery, host_indexes, downloads)
     health = make_health_services(
-        deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
+        deps, orders.store, activity, storage_health, storage_denial, core.leader.rollbacks.health_results
     )
     hosts = build_host_services(
         deps,
-        activity,
+        core,
         access,
         inspector=host_access,
-        token_binder=host_token_binder,
+        enrollment=enrollment,
+        discovery=discovery,
         indexes=host_indexes,
         discovered_expiry=catalogue.discovered_expiry,
         isolation=health.isolation,
     )
-    tlsa = make_tlsa_monitor(deps, host_reports, issuing.store, issuing.key_reuse)
     dismissed_steps = DismissedChecklistSteps(deps)
     backups = build_backup_services(deps, health.backup, dismissed_steps, audit)
     alerting = make_alert_services(
         deps,
         health,
-        activity,
+        core,
         catalogue,
         hosts.catalogue,
         access,
-        limits.budgets,
-        lifecycle.shared_names,
+        discovery,
         tlsa,
         endpoints,
         acme_clients,
@@ -340,103 +339,86 @@ def make_services(
     )
     receivers = ReceiverStore(deps)
     silencer = Silencer(store=Silences(deps), audit=audit)
-    moves = CertificateMoves(
-        deps=deps,
-        issuing=issuing,
-        archive=revocations.archiver.archive,
-        certificates=lifecycle.actions,
-        owners=access.owners,
-        reports=host_reports,
-        fetches=activity.fetches,
-        restore_reviews=access.restore_reviews,
-        pending_moves=lifecycle.restoration.pending_moves,
-    )
-    schedule_interrupted_requests(deps, lifecycle, moves, access)
-    private_cas = PrivateCaService(
-        deps=deps,
-        store=issuing.store,
-        take_over=issuing.take_over,
-        revocations=revocations,
-        impact=impact,
-        recovered_revocations=RecoveredRevocationHandler(
-            deps=deps,
-            take_over=issuing.take_over,
-            revocations=revocations,
-            revoked_serials=revocations.revoker.revoked,
-            archive=revocations.archiver.archive,
-            restore_reviews=access.restore_reviews,
-        ),
-        revalidator=CertificateRevalidator(
-            deps=deps, store=issuing.store, versions=revocations.versions, reports=host_reports, crls=renewal.crls
-        ),
-    )
-    preflight = build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization)
+
     services = Services(
         access=access,
         activity=activity,
         alerts=alerting,
         backups=backups,
         catalogue=catalogue,
-        certificates=lifecycle,
-        search=build_search_services(deps, lifecycle, audit),
-        endpoints=build_endpoint_services(deps, endpoints, activity.discovery, private_cas, issuing.store),
+        certificates=certificates,
+        search=build_search_services(deps, core),
+        endpoints=endpoint_services,
         health=health,
         hosts=hosts,
-        limits=limits,
-        renewal=renewal,
+        limits=core.limits,
+        orders=orders,
+        renewal=core.renewal,
+        revocation=core.revocation,
         acme_clients=acme_clients,
         audit=audit,
-        certificate_audit=certificate_audit,
+        certificate_audit=core.certificate_audit,
+        client_orders=client_orders,
+        queued_requests=queued_requests,
+        discovery=discovery,
+        make_declaration_checker=partial(
+            DeclarationChecker, deps, access, certificates, moves, core.limits.rate_limits
+        ),
         tlsa=tlsa,
         compliance=ComplianceReporter(
             deps=deps,
-            store=issuing.store,
+            store=orders.store,
             catalogue=catalogue.certificates,
-            activity=activity,
+            discovery=discovery,
             audit=audit,
-            budgets=limits.budgets,
+            budgets=core.limits.budgets,
         ),
         operations=operations,
         key_compromise=KeyCompromiseActions(
             deps=deps,
             directives=directives,
             operations=operations,
-            certificates=lifecycle.actions,
-            leaked_keys=lifecycle.leaked_keys,
+            certificates=certificates.actions,
+            leaked_keys=certificates.leaked_keys,
         ),
         downloads=downloads,
         impact=impact,
         certificate_moves=moves,
-        imports=build_import_services(deps, issuing, lifecycle.actions, impact),
+        imports=imports,
         metadata_changes=BulkMetadataChanges(
-            operations=operations, certificates=lifecycle.actions, moves=moves, impact=impact
+            operations=operations, certificates=certificates.actions, moves=moves, impact=impact
         ),
-        cleanup=build_storage_cleanup(deps, revocations.revoker, impact, audit),
+        cleanup=build_storage_cleanup(deps, core.revocation.revoker, impact, audit),
         dismissed_checklist_steps=dismissed_steps,
         installation_size=InstallationSize(deps),
         preflight=preflight,
         renewal_previewer=RenewalPreviewer(
-            certificates=lifecycle.actions,
-            acceptance=issuing.acceptance,
+            certificates=certificates.actions,
+            acceptance=orders.acceptance,
             analyzer=impact,
             preflight=preflight,
             settings=context.settings,
-            dns_status=issuing.dns_status,
+            dns_status=orders.dns_status,
         ),
         private_cas=private_cas,
-        notifier=make_notifier_and_dispatcher(deps, alerting.collector, renewal.plans, audit, receivers, silencer),
+        notifier=make_notifier_and_dispatcher(deps, alerting.collector, core.renewal.plans, audit, receivers, silencer),
         receivers=receivers,
         silencer=silencer,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
         issuer_settings=build_issuer_settings_service(
-            deps, issuer_settings, impact, issuing.cancellation.clean_up_deleted_credentials
+            deps,
+            core.issuer_settings,
+            impact,
+            orders.version_checker,
+            core.revocation.versions,
+            orders.cancellation.clean_up_deleted_credentials,
         ),
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
-        resync=leader.reconciler.resync,
+        resync=core.leader.reconciler.resync,
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,
@@ -444,4 +426,89 @@ def make_services(
         instance_id=deps.ring.name,
     )
     deps.tasks.on_leader.add_loops(services.installation_size.record_forever)
-    return NodeParts(services=services, leader=leader)
+    return NodeParts(services=services, leader=core.leader)
+
+
+def _build_impact_analysis(
+    deps: NodeDeps,
+    core: CoreServices,
+    enrollment: HostEnrollment,
+    downloads: DownloadedCopies,
+    acme_clients: AcmeClientQueries,
+    endpoints: EndpointRegistry,
+) -> tuple[ImpactAnalyzer, HostAccessInspector]:
+    """Create the analyzer and the inspector, which need each other."""
+
+    async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
+        return await impact.list_other_users(certificate, host)
+
+    host_access = HostAccessInspector(
+        list_other_users=list_other_users,
+        deps=deps,
+        reports=core.host_reports,
+        enrollment=enrollment,
+        revocations=core.revocation.actions,
+        archive=core.revocation.archive,
+        csrs=core.orders.pending_csrs,
+        audit=core.audit,
+    )
+    side_effects = SideEffectFinder(
+        unrevoked=core.revocation.unrevoked,
+        deps=deps,
+        is_key_pinned=core.orders.key_reuse.is_pinned,
+        shared_keys=core.revocation.shared_keys,
+        archive=core.revocation.archive,
+    )
+    impact = build_impact_analyzer(
+        deps,
+        downloads,
+        host_access,
+        core.certificates.authorization,
+        acme_clients,
+        side_effects,
+        core.orders.version_checker,
+        revocations=core.revocation.actions,
+        reports=core.host_reports,
+        fetches=core.activity.fetches,
+        endpoints=endpoints,
+    )
+    return impact, host_access
+
+
+def _build_certificate_moves(deps: NodeDeps, core: CoreServices, owners: OwnerDirectory) -> CertificateMoves:
+    return CertificateMoves(
+        deps=deps,
+        archive=core.revocation.archive,
+        certificates=core.certificates.actions,
+        owners=owners,
+        reports=core.host_reports,
+        fetches=core.activity.fetches,
+        restore_reviews=core.restore_reviews,
+        pending_moves=core.certificates.pending_moves,
+        authorization=core.certificates.authorization,
+        store=core.orders.store,
+        pending_csrs=core.orders.pending_csrs,
+        open_orders=core.orders.open_orders,
+        attempts=core.orders.attempts,
+        revocations=core.revocation.actions,
+        revoked=core.revocation.revoked,
+    )
+
+
+def _build_approval_queue(deps: NodeDeps, core: CoreServices, access: AccessServices) -> ApprovalRequestQueue:
+    queue = ApprovalRequestQueue(deps, access.approvals, core.certificates.actions, access.sessions, core.audit)
+    deps.tasks.on_leader.add_periodic_worker(
+        _APPROVAL_QUEUE_INTERVAL_SECONDS, "approvals", queue.run_once, access.approvals.changed
+    )
+    return queue
+
+
+def _build_client_orders(deps: NodeDeps, core: CoreServices) -> AcmeClientOrders:
+    return AcmeClientOrders(
+        deps=deps,
+        certificates=core.certificates.actions,
+        limits=core.limits.rate_limits,
+        authorization=core.certificates.authorization,
+        store=core.orders.store,
+        open_orders=core.orders.open_orders,
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from structlog.testing import capture_logs
@@ -58,8 +59,15 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
     async with open_pki_site(tmp_path) as site:
         harness, admin = site.acme_server.harness, await administrator(site.api)
         revocations = harness.removal.revocations
+        make_scan = partial(
+            IdentityScan,
+            deps=harness.base,
+            revocations=revocations,
+            unrevoked=revocations.unrevoked,
+            versions=revocations.versions,
+        )
         misissued = await issue_some(site, site.api.token())
-        scan = IdentityScan(deps=harness.base, revocations=revocations)
+        scan = make_scan()
 
         with case("a scan continues after a storage outage"):
             read, reads = harness.storage.get, []
@@ -103,9 +111,9 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             patch.setattr(harness.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
             assert await scan.run_once() == {"findings": 0}
             assert await alerts(admin) == {}
-            assert await IdentityScan(deps=harness.base, revocations=revocations).run_once() == {"findings": 0}
+            assert await make_scan().run_once() == {"findings": 0}
 
         await scan.run_once()
         reads.clear()
-        assert await IdentityScan(deps=harness.base, revocations=revocations).run_once() == {}
+        assert await make_scan().run_once() == {}
         assert reads == [], "a clean result is final"

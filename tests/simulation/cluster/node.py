@@ -30,7 +30,7 @@ from acme_manager.server.ring.shared_map.entries import SharedMapEntry
 from acme_manager.server.ring.shared_map.sync import SyncReply as Reply
 from acme_manager.server.ring.shared_map.sync import SyncRequest as Request
 from acme_manager.server.ring.types import MemberStatus
-from acme_manager.server.services.orders.issuing import MAX_CONFIRMATION_AGE_SECONDS
+from acme_manager.server.services.orders.ca_order import MAX_CONFIRMATION_AGE_SECONDS
 from tests.simulation.cluster.external_systems import FENCE, CertificateAuthority, Journal, Record, Storage
 from tests.simulation.cluster.harness import Broken, Harness, Network
 from tests.simulation.cluster.map_replica import Copy

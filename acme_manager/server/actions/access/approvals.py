@@ -79,7 +79,7 @@ def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
         return []
     return [
         queued
-        for queued in current_services().certificates.queued_requests.list_all()
+        for queued in current_services().queued_requests.list_all()
         if viewer.read_access.covers(queued.certificate)
     ]
 
@@ -87,11 +87,11 @@ def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
 async def dismiss_queued_request(viewer: Viewer, certificate_id: CertificateId) -> None:
     """Remove a queued certificate request. Raises CertificateNotFound, and as `Viewer.require_scope` does."""
     current_request().set_audit_subject(certificate_id)
-    queued = current_services().certificates.queued_requests.get(certificate_id)
+    queued = current_services().queued_requests.get(certificate_id)
     viewer.require_scope(Scope.CREATE if queued is None else queued.scope, certificate_id.owner, certificate_id.key)
     if queued is None or not viewer.write_access.covers(queued.certificate):
         raise CertificateNotFound(certificate_id.key)
-    await current_services().certificates.queued_requests.dismiss(certificate_id)
+    await current_services().queued_requests.dismiss(certificate_id)
 
 
 async def queue_request_until_approved(
@@ -105,9 +105,7 @@ async def queue_request_until_approved(
 ) -> QueuedRequest | None:
     """Keep a certificate request until it is approved. Return None if the request can't be queued."""
     await current_services().access.approvals.set_purpose(caller.username, pending.ids, purpose)
-    queued = await current_services().certificates.queued_requests.add(
-        caller, viewer.session, params, pending.ids, edited
-    )
+    queued = await current_services().queued_requests.add(caller, viewer.session, params, pending.ids, edited)
     current_request().audit_pending_approval(pending, always=True)
     return queued
 

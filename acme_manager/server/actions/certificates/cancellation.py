@@ -21,4 +21,4 @@ async def cancel_running_order(viewer: Viewer, certificate_id: CertificateId) ->
         certificates.get_metadata(certificate_id, viewer.write_access)
     elif not certificates.get_visible_attempts(certificate_id, viewer.write_access):
         raise CertificateNotFound(certificate_id.key)
-    await certificates.cancellation.cancel(certificate_id)
+    await current_services().orders.cancellation.cancel(certificate_id)

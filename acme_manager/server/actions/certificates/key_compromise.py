@@ -103,7 +103,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
             with suppress(CertificateNotFound):  # revoked by another request
                 await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
     for id in plan.pending_csrs:  # otherwise, a person would buy a certificate for the host's key
-        await current_services().certificates.actions.manual_orders.csrs.delete_host_csr(id)
+        await current_services().orders.pending_csrs.delete_host_csr(id)
     await current_services().hosts.changes.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"

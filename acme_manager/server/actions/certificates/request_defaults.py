@@ -134,8 +134,8 @@ async def _is_valid(caller: Token, params: CertificateParams, current: Certifica
         else:
             requested = actions.validate_changes(caller, params, current)
             if current.imported:  # no CA rule has been applied to these names yet
-                actions.authorization.check_limits_of_new_issuer(caller, requested)
-        actions.authorization.authorize_certificate(caller, requested)
+                current_services().certificates.authorization.check_limits_of_new_issuer(caller, requested)
+        current_services().certificates.authorization.authorize_certificate(caller, requested)
     except AcmeManagerError:
         return False
     return True

@@ -91,9 +91,7 @@ async def count_discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
     """Count the weaknesses of the discovered certificates that the viewer may see. The public sees none."""
     if viewer.public:
         return {}
-    return await count_weaknesses(
-        await current_services().activity.discovery.list_visible_certificates(viewer.read_access)
-    )
+    return await count_weaknesses(await current_services().discovery.list_visible_certificates(viewer.read_access))
 
 
 async def make_inventory_csv(viewer: Viewer) -> Response:

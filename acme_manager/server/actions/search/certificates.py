@@ -161,7 +161,7 @@ class CertificateSearch:
 
     async def _find_discovered(self, *, is_identified: bool) -> SearchHitGroup:
         query = self.query
-        visible = await current_services().activity.discovery.list_visible_certificates(self.viewer.read_access)
+        visible = await current_services().discovery.list_visible_certificates(self.viewer.read_access)
         matches = []
         without_fingerprint = 0
         async for entry in CooperativeIterator(visible):

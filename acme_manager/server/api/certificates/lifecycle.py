@@ -100,7 +100,7 @@ from acme_manager.server.http_server.responses.json import (
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.impact.updates import analyze_finished_renewal, report_dropped_names
-from acme_manager.server.services.orders.manual import CsrStillPending
+from acme_manager.server.services.imports.orders import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 

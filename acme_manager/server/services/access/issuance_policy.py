@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Protocol
 
 import attrs
 from msgspec.structs import replace
@@ -37,13 +38,23 @@ from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.services.access.approvals.workflow import Approvals
+from acme_manager.server.services.access.owner_names import collect_owner_names
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
 from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
 _TEAM_ADVICE = "change the team's limits on the Teams page (needs administrator rights)"
+
+
+class ApprovalCheck(Protocol):
+    """Decides whether others have to approve a name. Any error of the check refuses the request."""
+
+    def require_approval(self, requested: Certificate, *, requester: Token | None = None) -> None:
+        """Raise NameNotAllowed if a name still needs approval. With `requester`, request that approval too."""
+
+    def will_need_approval(self, owner: str, issuer: str, name: str, declared_teams: Mapping[str, Team]) -> bool:
+        """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -55,7 +66,7 @@ class CertificateAuthorizer:
     """
 
     deps: NodeDeps
-    approvals: Approvals
+    approvals: ApprovalCheck
     takeover: TakeoverGuard
     open_order_keys: Callable[[], Iterable[str]]
     get_reached_deletion_limit: Callable[[str], int | None]  # by owner
@@ -320,7 +331,7 @@ class CertificateAuthorizer:
         """Return the names that no certificate of the owner has from this issuer."""
         if not names:
             return ()
-        held = self.approvals.get_held_names(owner, issuer)
+        held = collect_owner_names(self.deps.state, owner, issuer)
         return [name for name in names if name not in held]
 
 

@@ -41,7 +41,7 @@ from acme_manager.server.services.backup.inventory import (
     merge_entries,
     read_inventory,
 )
-from acme_manager.server.services.backup.restore_record import (
+from acme_manager.server.services.backup.review_record import (
     HELD_NAMES,
     MAX_LISTED_SERIALS,
     RESTORE_REVIEWS,

@@ -31,8 +31,7 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
-from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
-from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
@@ -60,28 +59,28 @@ class AccessServices:
     restore_reviews: RestoreReviews
 
 
-def build_access_services(
+def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
-    owners: OwnerDirectory,
     audit: AuditLog,
     activity: ActivityServices,
+    revocation: RevocationServices,
+    *,
+    owners: OwnerDirectory,
+    teams: TeamStore,
+    tokens: Tokens,
+    users: OffboardedUsers,
+    restore_reviews: RestoreReviews,
+    approvals: Approvals,
     acme_clients: AcmeClientAdministration,
-    unrevoked: UnrevokedCertificates,
-    shared_keys: SharedKeyFinder,
     analyze_revocations: RevocationAnalyzer,
 ) -> AccessServices:
-    """Build the access services and register their background tasks."""
+    """Build the remaining access services, and bundle them with the parts that were built earlier."""
     context = deps.context
     storage = deps.storage
     ring = deps.ring
     state = deps.state
     tasks = deps.tasks
     clock = context.clock
-    teams = TeamStore(deps, owners)
-    users = OffboardedUsers(deps)
-    tokens = Tokens(deps, owners, users)
-    restore_reviews = RestoreReviews(deps, activity.fetches)
-    approvals = Approvals(deps, teams)
     freshness = AccessFreshness(deps, tokens, teams)
     sessions = WebSessions(deps, tokens, freshness, users)
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit, analyze_revocations)
@@ -112,8 +111,8 @@ def build_access_services(
         audit=audit,
         acme_clients=acme_clients,
         install_commands=install_commands,
-        unrevoked=unrevoked,
-        shared_keys=shared_keys,
+        unrevoked=revocation.unrevoked,
+        shared_keys=revocation.shared_keys,
         fetches=activity.fetches,
         analyze_revocations=analyze_revocations,
         csrs=csrs,

@@ -14,8 +14,6 @@ from acme_manager.server.services.activity.long_poll import CertificateLongPoll
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.server.services.activity.signals import UiChangeNotifier
-from acme_manager.server.services.discovery.inventory import DiscoveryInventory
-from acme_manager.server.services.discovery.wiring import build_discovery_inventory
 from acme_manager.server.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -33,7 +31,6 @@ class ActivityServices:
     fetches: CertificateFetchLog
     node_status: NodeStatusExchange
     plain_http: PlainHttpMonitor
-    discovery: DiscoveryInventory
 
 
 def make_activity_services(deps: NodeDeps) -> ActivityServices:
@@ -55,7 +52,6 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         fetches=CertificateFetchLog(deps),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
-        discovery=build_discovery_inventory(deps),
     )
 
     tasks.add_subscriptions(

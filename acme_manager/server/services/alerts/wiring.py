@@ -8,7 +8,6 @@ from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.server.services.access.wiring import AccessServices
-from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.alerts.alerts import AlertCollector
 from acme_manager.server.services.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.alerts.node_alerts import NodeAlertExchange
@@ -18,14 +17,14 @@ from acme_manager.server.services.alerts.system import SystemAlertContext
 from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.catalogue.wiring import CatalogueServices
-from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
-from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.node_checks.wiring import HealthServices
 from acme_manager.server.services.renewal.ari import moved_window_entries
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -47,12 +46,11 @@ class AlertServices:
 def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
     deps: NodeDeps,
     health: HealthServices,
-    activity: ActivityServices,
+    core: CoreServices,
     catalogue: CatalogueServices,
     hosts: HostCatalogue,
     access: AccessServices,
-    budgets: CaRateLimitBudgets,
-    shared_names: SharedNameMonitor,
+    discovery: DiscoveryInventory,
     tlsa: TlsaMonitor,
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
@@ -70,37 +68,37 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         health=health.checker,
         storage_denial=health.storage_denial,
         dependencies=health.dependencies,
-        budgets=budgets,
+        budgets=core.limits.budgets,
         backups=backups,
         issuer_findings=context.issuer_health,
         dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
         renewability=deps.renewability,
-        worker_runs=activity.worker_runs,
-        plain_http=activity.plain_http,
-        node_status=activity.node_status,
+        worker_runs=core.activity.worker_runs,
+        plain_http=core.activity.plain_http,
+        node_status=core.activity.node_status,
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.collections),
         restore_reviews=access.restore_reviews,
-        offboarded_users=access.offboarding.users,
+        offboarded_users=core.offboarded_users,
     )
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
         catalogue=catalogue.certificates,
         hosts=hosts,
-        shared_names=shared_names,
+        shared_names=core.certificates.shared_names,
         tlsa=tlsa,
         endpoints=endpoints,
         acme_clients=acme_clients,
-        discovery=activity.discovery,
+        discovery=discovery,
         discovered_expiry=catalogue.discovered_expiry,
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=access.approvals,
         operations=operations,
-        attempts=activity.attempts,
+        attempts=core.activity.attempts,
         holders=impact.holders,
         token_users=impact.token_users,
-        fetches=activity.fetches,
+        fetches=core.activity.fetches,
     )
     for rule in RULES:
         if rule.reasons is not None:
@@ -110,8 +108,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         find_blocking_problems=alerts.list_blocking_problems,
         context=alert_context,
         state=deps.state,
-        fetches=activity.fetches,
-        budgets=budgets,
+        fetches=core.activity.fetches,
+        budgets=core.limits.budgets,
     )
     catalogue.certificates.add_obstacle_source(obstacles)
     return AlertServices(

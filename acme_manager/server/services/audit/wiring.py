@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.common.ports.acme_clients import OrderingClients
 from acme_manager.server.services.audit.log import AuditLog, AuditMetrics
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -12,7 +12,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _PURGE_INTERVAL_SECONDS = 3600.0
 
 
-def make_audit_log(deps: NodeDeps, acme_clients: AcmeClientQueries) -> AuditLog:
+def make_audit_log(deps: NodeDeps, acme_clients: OrderingClients) -> AuditLog:
     """Create the audit log, and register its background tasks."""
     context = deps.context
     tasks = deps.tasks

@@ -33,6 +33,7 @@ from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
@@ -73,6 +74,7 @@ class BulkOperations:
     take_over: CertificateTakeOver
     previewer: BulkOperationPreviewer
     drills: ReplacementDrills
+    authorization: CertificateAuthorizer
     is_undeployed: UndeployedPredicate = attrs.field(default=lambda _: False)
     progress_trackers: BulkProgressTrackerCache = attrs.field(
         default=attrs.Factory(
@@ -183,7 +185,7 @@ class BulkOperations:
                 explanation = f": {reasons}" if reasons else ""
                 raise InvalidRequest(f"there is nothing to do for this selection{explanation}{suggestion}")
             tracker.check_serials_unambiguous()
-            tracker.check_target_issuer_allowed(self.previewer.authorization)
+            tracker.check_target_issuer_allowed(self.authorization)
             self._check_all_nodes_support(draft)
             confirmed = await record_selection(self.deps, self.directives, draft, ari_candidates or selected)
             await self.deps.ring.confirm_leadership()

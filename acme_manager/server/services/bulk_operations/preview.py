@@ -49,11 +49,13 @@ from acme_manager.domain.times import SECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
 from acme_manager.server.services.bulk_operations.progress import BulkProgressTracker
 from acme_manager.server.services.bulk_operations.selection import build_selection_warnings, compute_selection_digest
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Dependent, Impact, ImpactAction
+from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability import RenewabilityRule
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
@@ -120,6 +122,8 @@ class BulkOperationPreviewer:
     impact: ImpactAnalyzer
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
     is_in_agent_config: Callable[[Certificate], bool]
+    version_checker: VersionChecker
+    directives: BulkDirectives
 
     async def preview_operation(self, operation: BulkOperation, end_tokens: frozenset[str]) -> BulkOperationPreview:
         """Estimate an operation that has not started. Raises InvalidRequest."""
@@ -196,7 +200,7 @@ class BulkOperationPreviewer:
                 *(await self._describe_version_flaws(operation, selected)),
                 *move_warnings,
                 *(await self._describe_side_effects(operation, selected, tracker.beside)),
-                *(await build_selection_warnings(deps, operation, selected)),
+                *(await build_selection_warnings(deps, self.directives, operation, selected)),
                 *(self._build_unknown_owner_warnings(operation) if selected else ()),
                 *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(
@@ -215,7 +219,7 @@ class BulkOperationPreviewer:
         if operation.requires_new_keys:
             kinds.remove(FlawKind.COMPROMISED_KEY)
         target = self.deps.settings.issuers.get(operation.to)
-        affected = await self.impact.version_checker.preview_renewals(selected, target, kinds)
+        affected = await self.version_checker.preview_renewals(selected, target, kinds)
         return [
             f"{reason}: {format_truncated_name_list(certificate.domain for certificate in certificates)}"
             for reason, certificates in islice(affected.items(), _MAX_LISTED_REASONS)

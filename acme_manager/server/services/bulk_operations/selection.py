@@ -61,14 +61,14 @@ async def record_selection(
 
 
 async def build_selection_warnings(
-    deps: NodeDeps, draft: BulkOperation, certificates: Iterable[Certificate]
+    deps: NodeDeps, directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
 ) -> list[str]:
     """Return a warning if certificates can join an operation after its start."""
     selector = draft.selector
     has_editable_filters = (
         bool(selector.labels or selector.owners or selector.names) and not selector.lists_certificates
     )
-    if not has_editable_filters or await record_selection(deps, draft, certificates) is not None:
+    if not has_editable_filters or await record_selection(deps, directives, draft, certificates) is not None:
         return []
     return [
         "certificates that get a selected label, name or owner later will join this operation. To prevent that, "

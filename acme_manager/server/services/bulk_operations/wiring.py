@@ -8,12 +8,8 @@ from acme_manager.server.services.bulk_operations.directives import BulkDirectiv
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.server.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
-from acme_manager.server.services.certificates.wiring import CertificateServices
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
-from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
-from acme_manager.server.services.orders.open_orders import OpenOrders
-from acme_manager.server.services.renewal.renewals import RenewalScheduler
 from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -29,23 +25,20 @@ def install_bulk_directives(deps: NodeDeps) -> BulkDirectives:
 
 
 def build_bulk_operations(
-    deps: NodeDeps,
-    directives: BulkDirectives,
-    lifecycle: CertificateServices,
-    open_orders: OpenOrders,
-    renewals: RenewalScheduler,
-    budgets: CaRateLimitBudgets,
-    reports: HostReportRegistry,
-    impact: ImpactAnalyzer,
+    deps: NodeDeps, directives: BulkDirectives, core: CoreServices, impact: ImpactAnalyzer
 ) -> BulkOperations:
     """Build the bulk operation services, and register their runner on the leader."""
     context = deps.context
     tasks = deps.tasks
+    lifecycle = core.certificates
+    reports = core.host_reports
     previewer = BulkOperationPreviewer(
         deps=deps,
         authorization=lifecycle.authorization,
-        budgets=budgets,
+        budgets=core.limits.budgets,
         impact=impact,
+        directives=directives,
+        version_checker=core.orders.version_checker,
         seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
         is_in_agent_config=lambda certificate: any(
             installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)
@@ -55,7 +48,8 @@ def build_bulk_operations(
     operations = BulkOperations(
         deps=deps,
         directives=directives,
-        take_over=lifecycle.actions.take_over,
+        take_over=core.orders.take_over,
+        authorization=lifecycle.authorization,
         previewer=previewer,
         drills=drills,
         is_undeployed=reports.has_unconfirmed_deployment,
@@ -65,8 +59,8 @@ def build_bulk_operations(
         directives=directives,
         lifecycle=lifecycle,
         operations=operations,
-        open_orders=open_orders,
-        renewals=renewals,
+        open_orders=core.orders.open_orders,
+        renewals=core.renewal.scheduler,
         revocation_queue=BulkRevocationQueue(deps=deps, directives=directives, lifecycle=lifecycle),
         reports=reports,
         progress_gauge=BulkOperationRunner.register_progress_gauge(context.registry),

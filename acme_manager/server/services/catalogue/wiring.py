@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.server.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
-from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -26,20 +25,21 @@ class CatalogueServices:
 
 def build_catalogue_services(
     deps: NodeDeps,
-    activity: ActivityServices,
-    plans: RenewalPlanner,
-    reports: HostReportRegistry,
+    core: CoreServices,
+    discovery: DiscoveryInventory,
     host_indexes: HostIndexes,
     downloads: DownloadedCopies,
 ) -> CatalogueServices:
     """Build the catalogue of certificates, and register its background tasks."""
     state = deps.state
     clock = deps.clock
+    plans = core.renewal.plans
+    reports = core.host_reports
     catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes, downloads))
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     return CatalogueServices(
         certificates=catalogue,
-        discovered_expiry=DiscoveredExpiryMonitor(activity.discovery),
-        certificate_metrics=CertificateMetrics(deps.ring, state, activity.counters, plans, reports, clock),
+        discovered_expiry=DiscoveredExpiryMonitor(discovery),
+        certificate_metrics=CertificateMetrics(deps.ring, state, core.activity.counters, plans, reports, clock),
     )

@@ -19,10 +19,12 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.directive import NO_REQUIREMENTS
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.preflight.validation import (
     check_certificate_params,
     check_csr_has_new_key,
@@ -40,8 +42,10 @@ class AcmeClientOrders:
 
     deps: NodeDeps
     certificates: CertificateService
-    issuing: IssuanceService
     limits: OrderRateLimiter
+    authorization: CertificateAuthorizer
+    store: CertificateStore
+    open_orders: OpenOrders
 
     async def issue_for_client(
         self,
@@ -84,26 +88,23 @@ class AcmeClientOrders:
         if (
             fetched
             and not self.deps.jobs.is_running(requested.id.key)
-            and self.issuing.open_orders.get_record(requested.id) is None
+            and self.open_orders.get_record(requested.id) is None
         ):
             self.limits.check(caller, requested)
 
     def list_in_progress(self) -> list[Certificate]:
         """As the leader, return the certificates of ACME clients that have an open order at a CA."""
-        return [
-            record.certificate for record in self.issuing.open_orders.records.values() if record.certificate.acme_order
-        ]
+        return [record.certificate for record in self.open_orders.records.values() if record.certificate.acme_order]
 
     def _build_client_order_work(
         self, caller: Token, params: CertificateParams, acme_fields: Mapping[str, Any]
     ) -> CertificateJobSpec[StoredCertificate]:
-        issuing = self.issuing
         state = self.deps.state
         state.require_loaded()
         current = state.certificates.get(certificate_id_from_params(caller, params).key)
         requested = check_certificate_params(caller, params, self.deps.settings.common, self.deps.issuers, current)
         requested = replace(requested, **acme_fields)
-        self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
+        self.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
         if current is not None:
             revoke_reason = state.directives.get_revocation_reason(current)
@@ -120,13 +121,13 @@ class AcmeClientOrders:
         async def issue_unless_duplicate(job: Job[StoredCertificate]) -> StoredCertificate:
             latest = state.certificates.get(requested.id.key)
             if latest is not None and self._already_fulfills_order(latest, requested):
-                return await issuing.store.read(latest.id)
+                return await self.store.read(latest.id)
             try:
                 return await order_work.run(job)
             finally:
-                issuing.open_orders.latest_client_requests.pop(requested.id.key, None)
+                self.open_orders.latest_client_requests.pop(requested.id.key, None)
 
-        issuing.open_orders.latest_client_requests[requested.id.key] = requested
+        self.open_orders.latest_client_requests[requested.id.key] = requested
         return attrs.evolve(order_work, run=issue_unless_duplicate, supersedes=True)
 
     def _already_fulfills_order(self, current: Certificate, requested: Certificate) -> bool:

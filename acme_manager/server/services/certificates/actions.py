@@ -64,9 +64,8 @@ from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificates.reading import CertificateReader
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
-from acme_manager.server.services.orders.issuing import IssuanceService
-from acme_manager.server.services.orders.manual import ManualOrders
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.validation import (
     check_certificate_params,
     check_csr_has_new_key,
@@ -74,6 +73,8 @@ from acme_manager.server.services.preflight.validation import (
     preparse_large_san_and_csr,
     reject_move_outside_update,
 )
+from acme_manager.server.services.revocation.wiring import RevocationServices
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
 
 T = TypeVar("T")
@@ -86,6 +87,10 @@ SERVER_CALLER = Token(id=SERVER_OWNER, token_hash=INTERNAL_TOKEN_HASH, username=
 """The caller for certificates of this server itself: it makes their keys whatever `common.server_managed_keys` says."""
 
 
+ManualOrderBuilder = Callable[[Certificate, RevocationReason | None], CertificateJobSpec[StoredCertificate]]
+"""Returns the work for a validated request to an issuer whose certificates only a person can obtain."""
+
+
 def _ignore_change_summary(_summary: str) -> None: ...
 
 
@@ -94,19 +99,23 @@ class CertificateService(CertificateReader):
 
     def __init__(
         self,
-        issuing: IssuanceService,
+        deps: NodeDeps,
+        orders: OrderServices,
+        revocation: RevocationServices,
+        *,
         limits: OrderRateLimiter,
         authorization: CertificateAuthorizer,
         restore_reviews: RestoreReviews,
+        build_manual_order: ManualOrderBuilder,
     ) -> None:
-        super().__init__(issuing.deps, issuing.store, issuing.attempts, issuing.open_orders)
-        self._issuing = issuing
+        super().__init__(deps, orders, revocation)
+        self._issuing = orders.issuing
+        self._acceptance = orders.acceptance
         self._limits = limits
         self._restore_reviews = restore_reviews
-        self.authorization = authorization
-        self.take_over = issuing.take_over
-        self.cancellation = issuing.cancellation
-        self.manual_orders = ManualOrders(issuing)
+        self._authorization = authorization
+        self._take_over = orders.take_over
+        self._build_manual_order = build_manual_order
 
     async def validate_and_run(self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]) -> T:
         """Validate a request and run its work as a job, or join an identical running job."""
@@ -145,7 +154,7 @@ class CertificateService(CertificateReader):
 
     async def wait_until_all_current(self) -> None:
         """Like `wait_until_current`, for all certificates. Only a new leader has to wait."""
-        await self.take_over.wait_until_loaded()
+        await self._take_over.wait_until_loaded()
 
     async def wait_until_request_can_be_validated(self, id: CertificateId) -> None:
         """Like `wait_until_current`, but also wait for all other certificates if a rule for new names depends on them.
@@ -153,7 +162,7 @@ class CertificateService(CertificateReader):
         These rules are the quota, the names that an owner already holds, and the check for similar certificate names.
         """
         await self.wait_until_current(id)
-        if not self.take_over.is_loading:
+        if not self._take_over.is_loading:
             return
         team = self._state.get_team(id.owner)
         has_new_name = bool(id.name) and not self._store.exists(id)
@@ -204,7 +213,7 @@ class CertificateService(CertificateReader):
 
     def _build_request_work(self, caller: Token, params: CertificateParams) -> CertificateJobSpec[StoredCertificate]:
         requested = self.validate_request_params(caller, params)
-        self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        self._authorization.authorize_certificate(caller, requested, request_approval=True)
         return self.build_order_work(caller, requested)
 
     def _reject_existing_certificate(self, caller: Token, certificate_id: CertificateId) -> None:
@@ -320,10 +329,10 @@ class CertificateService(CertificateReader):
             )
         _reject_acme_client_certificate(current)
         if changes.is_move(current, params.move_to):
-            self.authorization.check_limits(caller, requested, move_to=params.move_to)
-            self.authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))
+            self._authorization.check_limits(caller, requested, move_to=params.move_to)
+            self._authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))
         else:
-            self.authorization.authorize_certificate(caller, requested, request_approval=True)
+            self._authorization.authorize_certificate(caller, requested, request_approval=True)
         requirements = self._state.directives.get_requirements(current)
         requested = changes.apply_required_key_type(requested, current, requirements)
         check_csr_has_new_key(requirements, requested, current, reason)
@@ -378,7 +387,7 @@ class CertificateService(CertificateReader):
             )
         if changes.is_move(stored, params.move_to):
             self._check_move(stored, params.move_to)
-            self.authorization.check_limits_of_new_issuer(caller, replace(requested, issuer=params.move_to))
+            self._authorization.check_limits_of_new_issuer(caller, replace(requested, issuer=params.move_to))
             return requested.with_renewal_issuer(params.move_to)
         return changes.apply_issuer_move(requested, stored, self._state.directives.get_requirements(stored))
 
@@ -454,7 +463,7 @@ class CertificateService(CertificateReader):
         if self._deps.jobs.is_stalled(self.resolve_id(id).key):
             stale_id = build_work().id
             await self._deps.jobs.run_or_join(
-                stale_id.key, "withdraw", lambda _: self._issuing.open_orders.withdraw(stale_id), supersedes=True
+                stale_id.key, "withdraw", lambda _: self._orders.withdraw(stale_id), supersedes=True
             )
         return await self.validate_and_start(id, build_work)
 
@@ -463,7 +472,7 @@ class CertificateService(CertificateReader):
         for id in ids:
             certificate = self._state.certificates.get(id.key)
             if certificate is not None:
-                self._issuing.acceptance.forget_refusals(certificate)
+                self._acceptance.forget_refusals(certificate)
             renewal = self._state.renewals.get(id.key)
             if renewal is not None and renewal.retry_at is not None:
                 self._state.publish_renewal_state(id.key, clear_renewal_failures(renewal))
@@ -489,7 +498,7 @@ class CertificateService(CertificateReader):
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         requester = "an administrator" if caller is None else f"token {caller.id}"
-        accepted_flaws = self._issuing.acceptance.list_flaws_accepted_by_renewal(current, confirmed=allow_in_use)
+        accepted_flaws = self._acceptance.list_flaws_accepted_by_renewal(current, confirmed=allow_in_use)
         return self._build_renewal_work(
             id, REQUESTED_RENEWAL_REASON_PREFIX + requester, caller=caller, accepted_flaws=accepted_flaws
         )
@@ -593,14 +602,14 @@ class CertificateService(CertificateReader):
         previous = self._state.certificates.get(requested.id.key)
         self.reject_order_on_hold(caller, requested)
         if caller is not None:
-            self.authorization.check_deleted_certificate_limit(requested)
+            self._authorization.check_deleted_certificate_limit(requested)
         if self._deps.issuers.is_manual(requested.next_issuer):
-            return self.manual_orders.build_work(requested, revoke)
+            return self._build_manual_order(requested, revoke)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:
             """Return an open order for the same request. It was already counted, and its caller asked to retry."""
-            record = self._issuing.open_orders.get_record(requested.id)
+            record = self._orders.get_record(requested.id)
             return (
                 record
                 if record is not None and changes.differs_only_in_metadata(record.certificate, requested)
@@ -617,7 +626,7 @@ class CertificateService(CertificateReader):
                 if caller and find_matching_open_order() is None
                 else nullcontext()
             )
-            reserved = self.authorization.reserve_quota(requested) if caller else nullcontext()
+            reserved = self._authorization.reserve_quota(requested) if caller else nullcontext()
             with reserved:
                 async with counted:
                     return await self._issuing.issue(
@@ -683,7 +692,7 @@ class CertificateService(CertificateReader):
 
         async def withdraw_edit(_job: Job[None]) -> None:
             await self._deps.jobs.wait_until_admitted()  # the order's record is known then
-            await self._issuing.open_orders.withdraw(id)
+            await self._orders.withdraw(id)
             self._attempts.delete_failed_requests(id)
 
         await self._deps.jobs.wait_until_open()

@@ -45,17 +45,17 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.tokens.lifetime import check_token_lifetime
-from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.tokens.update_fields import list_changed_token_fields
 from acme_manager.server.services.access.tokens.validation import normalize_token_params
-from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.certificates.moves import CertificateMoves
+from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.server.services.preflight.validation import check_token_may_modify, reject_move_outside_update
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_OWNER_SUGGESTIONS = 20  # per request; each suggestion compares a name with all owners
 
@@ -97,22 +97,25 @@ class DeclarationChecker:
 
     def __init__(
         self,
-        teams: TeamStore,
-        tokens: Tokens,
-        certificates: CertificateService,
+        deps: NodeDeps,
+        access: AccessServices,
+        certificates: CertificateServices,
         moves: CertificateMoves,
         limits: OrderRateLimiter,
         token: Token | None,
     ) -> None:
         self.token = token
-        self._deps = teams.deps
-        self._teams = teams
-        self._tokens = tokens
-        self._certificates = certificates
+        self._deps = deps
+        self._teams = access.teams
+        self._owners = access.owners
+        self._approvals = access.approvals
+        self._tokens = access.tokens
+        self._certificates = certificates.actions
+        self._authorization = certificates.authorization
         self._moves = moves
         self._limits = limits
         self._declared_teams: dict[str, Team] = {}
-        self._existing_owners = teams.owners.list_owners()
+        self._existing_owners = access.owners.list_owners()
         self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
         self._owner_suggestions: dict[str, str] = {}
         self._issuer_metadata: dict[str, IssuerMetadataCache] = {}
@@ -221,7 +224,7 @@ class DeclarationChecker:
 
         Quotas are counted in the order in which a plan is applied: first the moves, then the orders.
         """
-        authorizer = attrs.evolve(self._certificates.authorization, is_plan=True, declared_teams=self._declared_teams)
+        authorizer = attrs.evolve(self._authorization, is_plan=True, declared_teams=self._declared_teams)
         deletions_by_owner = await self._group_deletions(deleted_ids)
         results = [DeclarationResult() for _ in declarations]
         moves: list[_PlannedCertificate] = []
@@ -299,15 +302,14 @@ class DeclarationChecker:
 
     def _find_name_obstacle(self, certificate: Certificate, deleted_keys: set[str]) -> str:
         """Return why the owner can't get a certificate's names after these deletions; empty if the owner can."""
-        approvals = self._certificates.authorization.approvals
         owner = certificate.owner
         issuer = certificate.next_issuer
         disallowed_names = list_disallowed_names(self._get_team(owner).names, certificate.identifiers)
         obstacles = dict.fromkeys(disallowed_names, "is not among the team's allowed names")
         for identifier in certificate.identifiers:
-            if approvals.will_need_approval(owner, issuer, identifier.value, self._declared_teams):
+            if self._approvals.will_need_approval(owner, issuer, identifier.value, self._declared_teams):
                 obstacles[identifier.value] = "needs approval"
-        held = approvals.get_held_names(owner, issuer, deleted_keys) if obstacles else set()
+        held = self._approvals.get_held_names(owner, issuer, deleted_keys) if obstacles else set()
         return next((f"{name} {obstacle}" for name, obstacle in obstacles.items() if name not in held), "")
 
     def _check_weekly_order_limit(self, owner: str, planned_orders: int) -> None:
@@ -471,7 +473,7 @@ class DeclarationChecker:
         keys.reject_reserved_owner(owner, "owner")
         normalized = normalize_confusable_name(owner)
         if normalized not in self._new_owners:
-            self._teams.owners.check_new_owner_name(owner, "owner")
+            self._owners.check_new_owner_name(owner, "owner")
         similar = self._new_owners.setdefault(normalized, owner)
         if similar != owner:
             raise InvalidRequest(f"'{owner}' is too similar to the owner '{similar}': use the same spelling", "owner")

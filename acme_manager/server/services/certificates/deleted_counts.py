@@ -6,6 +6,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_PER_TEAM, MAX_DELETED_CERTIFICATES_QUOTA_FACTOR
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificateList
+from acme_manager.server.services.state.state import ClusterState
 
 
 class DeletedCertificateCounter:
@@ -14,9 +15,9 @@ class DeletedCertificateCounter:
     Only a deletion increases a count, so a team is first counted after a deletion that this process has seen.
     """
 
-    def __init__(self, deleted: DeletedCertificateList) -> None:
+    def __init__(self, state: ClusterState, deleted: DeletedCertificateList) -> None:
         self._deleted = deleted
-        self._state = deleted.deps.state
+        self._state = state
         self._counts_by_owner: dict[str, int] = {}
         self._owners_to_count = set[str]()
         self._state.certificates.add_listener(self._on_certificate_changed)

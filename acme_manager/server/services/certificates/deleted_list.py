@@ -33,11 +33,11 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.archive import (
     ArchivedCertificate,
     ArchiveEntry,
+    CertificateArchive,
     Deletion,
     compute_id_digest,
     compute_version_deletion_id,
 )
-from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -94,9 +94,9 @@ class DeletedCertificateList:
     """Answers queries about deleted certificates, on any node."""
 
     deps: NodeDeps
-    archiver: CertificateArchiver
     copies: UnrevokedCertificates
     audit: AuditLog
+    archive: CertificateArchive
 
     async def read_page(
         self, access: CertificateAccessFilter, terms: SearchTerms, select_page: PageSelector
@@ -119,7 +119,7 @@ class DeletedCertificateList:
 
     async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
         """Return the restorable certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
-        entries = [self._describe_archived(archived) for archived in await self.archiver.archive.find(id)]
+        entries = [self._describe_archived(archived) for archived in await self.archive.find(id)]
         if self.deps.state.certificates.get(id.key) is None and not entries:
             entries += (await self.read_entries([id])).values()
         return [
@@ -189,7 +189,7 @@ class DeletedCertificateList:
     async def list_sources(self, access: CertificateAccessFilter, terms: SearchTerms) -> Sequence[DeletedSource]:
         """Return where the entries of the list are stored."""
         unused_ids = await self.list_unused_paths(access.owner)
-        entries = await self.archiver.archive.list_entries(access.owner)
+        entries = await self.archive.list_entries(access.owner)
         id_digests = {entry.id_digest for entry in entries}
         ids = [id async for id in CooperativeIterator(unused_ids) if compute_id_digest(id) not in id_digests]
         return [*await self._narrow_paths(ids, access, terms), *entries]
@@ -263,7 +263,7 @@ class DeletedCertificateList:
     async def _read_source(self, source: DeletedSource) -> DeletedCertificate | _DeletedSecret | None:
         if isinstance(source, CertificateId):
             return await self._read_secret(source)
-        archived = await self.archiver.archive.read(source)
+        archived = await self.archive.read(source)
         return None if archived is None else self._describe_archived(archived)
 
     def _describe_archived(self, archived: ArchivedCertificate) -> DeletedCertificate | None:

@@ -40,15 +40,18 @@ from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.activity.attempts import DELETED, RUNNING
+from acme_manager.server.services.activity.attempts import DELETED, RUNNING, IssuanceAttemptLog
 from acme_manager.server.services.audit.context import acting_for, get_current_origin
 from acme_manager.server.services.certificate_store.archive import (
     Deletion,
 )
+from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
+    CertificateVersionStore,
     LoadedVersion,
     serials_in_use_by_acme_clients,
 )
@@ -57,11 +60,16 @@ from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
+from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.orders import changes
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.preflight.validation import check_token_may_modify
-from acme_manager.server.services.revocation.revocation import RevocationService
-from acme_manager.server.services.revocation.unrevoked import REVOCATION_ERRORS, is_revocation_refused
+from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
+from acme_manager.server.services.revocation.unrevoked import (
+    REVOCATION_ERRORS,
+    UnrevokedCertificates,
+    is_revocation_refused,
+)
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
 
@@ -132,15 +140,18 @@ class DeletionService:
 
     certificates: CertificateService
     deps: NodeDeps
-    issuing: IssuanceService
     token_binder: HostTokenBinder
     pending_deletions: Collection[PendingDeletion]
     pending_serial_revocations: Collection[PendingSerialRevocation]
-
-    @property
-    def revocations(self) -> RevocationService:
-        """The service that revokes versions and finds those that are still valid."""
-        return self.issuing.open_orders.revocations
+    store: CertificateStore
+    open_orders: OpenOrders
+    attempts: IssuanceAttemptLog
+    takeover: TakeoverGuard
+    revocations: RevocationService
+    revoker: Revoker
+    unrevoked: UnrevokedCertificates
+    versions: CertificateVersionStore
+    archiver: CertificateArchiver
 
     async def revoke_replaced_versions(self, id: CertificateId, caller: Token | None = None) -> None:
         """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
@@ -220,7 +231,7 @@ class DeletionService:
         id = self.certificates.resolve_id(id)
 
         async def authorize_and_revoke(_job: Job[Certificate]) -> Certificate:
-            deleted = await self.revocations.archiver.collect_deleted(id)
+            deleted = await self.archiver.collect_deleted(id)
             archived = next((archived for archived in deleted if archived.has_deletion_id(deletion_id)), None)
             current = self.deps.state.certificates.get(id.key)
             if archived is None or (current is not None and archived.is_version_of(current)):
@@ -229,14 +240,14 @@ class DeletionService:
                 check_token_may_modify(caller, archived.stored.certificate)
             all_versions = await self.revocations.read_all_versions(id)
             versions = select_archived_versions(archived, all_versions, is_id_taken=current is not None)
-            last = self.revocations.versions.wrap_stored_version(archived.version, archived.stored)
+            last = self.versions.wrap_stored_version(archived.version, archived.stored)
             # The last version goes last: its revocation ends the deletion ID, which a retry needs.
             for version in {version.info.serial: version for version in versions if version.info.valid}.values():
                 if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
                     with suppress(RevocationNotStored):  # stored with the facts of the last version
                         await self.revocations.revoke_versions(id, [version], reason)
             await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
-            await self.revocations.versions.destroy_versions(id, versions)
+            await self.versions.destroy_versions(id, versions)
             return archived.stored.certificate
 
         signature = ("revoke deleted", deletion_id, caller.id if caller else "", reason)
@@ -308,14 +319,14 @@ class DeletionService:
             id = self.certificates.resolve_id(id)
             self._reject_deletion_during_first_order(id, caller)
             may_revoke_deleted = revoke and wait and versions is None
-            if not may_revoke_deleted or self.issuing.store.exists(id) or self.deps.jobs.is_running(id.key):
+            if not may_revoke_deleted or self.store.exists(id) or self.deps.jobs.is_running(id.key):
                 raise
             work = partial(self._revoke_deleted_certificate, id, caller, reason=reason)
             return CertificateJobSpec(id=id, signature=signature, run=work, reason=REVOKE_AND_DELETE_REASON, quiet=True)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         if caller is not None:
-            self.certificates.authorization.takeover.check_deletion(
+            self.takeover.check_deletion(
                 caller, current, is_key_compromised=revoke and reason is RevocationReason.keyCompromise
             )
         id = current.id
@@ -332,7 +343,7 @@ class DeletionService:
 
     def _reject_deletion_during_first_order(self, id: CertificateId, caller: Token | None) -> None:
         """Raise OperationInProgress if a certificate is about to exist. Callers take "not found" for "deleted"."""
-        if self.issuing.store.exists(id) or not self.deps.jobs.is_running(id.key):
+        if self.store.exists(id) or not self.deps.jobs.is_running(id.key):
             return
         attempts = self.certificates.get_visible_attempts(id, caller.read_access if caller else ALL_CERTIFICATES)
         if attempts and attempts[0].get("outcome") == RUNNING and attempts[0].get("reason") != REVOKE_AND_DELETE_REASON:
@@ -355,10 +366,8 @@ class DeletionService:
         """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
         await self.finish_pending_deletions()
         # These attempts were recorded before format 11.
-        for id in await self.issuing.attempts.find_interrupted_after_step(
-            REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
-        ):
-            newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
+        for id in await self.attempts.find_interrupted_after_step(REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED):
+            newest = await self.versions.read_newest(id)  # perhaps a later certificate
             if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
                 self.deps.jobs.start_or_join(
                     id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None)
@@ -402,12 +411,12 @@ class DeletionService:
         ).wait_for_result()
 
     async def _delete_without_revoking(self, id: CertificateId, deletion: Deletion, _job: Job[None]) -> None:
-        await self.issuing.open_orders.withdraw(id)
+        await self.open_orders.withdraw(id)
         await self.token_binder.prepare_for_replacement(id)
         async with self.deps.jobs.record_locks.hold(id.key):
             await self.revocations.save_copies_for_revocation(id, include_current=True)
-            await self.revocations.archiver.archive_before_deletion(id, deletion)
-            await self.issuing.store.delete(id)
+            await self.archiver.archive_before_deletion(id, deletion)
+            await self.store.delete(id)
 
     async def _record_and_run_deletion(
         self, current: Certificate, job: Job[None], *, reason: RevocationReason | None
@@ -424,8 +433,8 @@ class DeletionService:
 
     async def _finish_deletion(self, pending: PendingDeletion, job: Job[None]) -> None:
         """Finish a deletion that an earlier leader started, or remove its record if that is obsolete."""
-        current, _ = await self.issuing.store.read_version(pending.id)
-        if current is None and self.issuing.store.exists(pending.id):  # only the publication is missing
+        current, _ = await self.store.read_version(pending.id)
+        if current is None and self.store.exists(pending.id):  # only the publication is missing
             self.deps.state.unpublish_certificate(pending.id.key, revoked=True)
         if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
             return await self.pending_deletions.delete(pending.certificate)
@@ -466,18 +475,18 @@ class DeletionService:
         reason: RevocationReason | None,
         versions: Sequence[LoadedVersion] = (),
     ) -> None:
-        with self.issuing.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
+        with self.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
             if not versions:
                 versions = await self.revocations.read_own_versions(id)
                 versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
             await self.revocations.revoke_versions(id, versions, reason)
-            await self.issuing.open_orders.withdraw(id)
+            await self.open_orders.withdraw(id)
             await self.token_binder.prepare_for_replacement(id)
             async with self.deps.jobs.record_locks.hold(id.key):
-                await self.revocations.versions.destroy_versions(id, versions)
+                await self.versions.destroy_versions(id, versions)
                 # If the newest version was already destroyed, an earlier leader has revoked it.
                 is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
-                await self.issuing.store.delete(id, revoked=is_revoked)
+                await self.store.delete(id, revoked=is_revoked)
 
     async def _run_serial_revocation(
         self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False
@@ -487,7 +496,7 @@ class DeletionService:
         if not is_retry:
             await self.pending_serial_revocations.edit(key, lambda _: pending)
         async with self._removing_record_afterwards(self.pending_serial_revocations, key, is_retry=is_retry):
-            was_valid = await self.revocations.revoker.revoke(
+            was_valid = await self.revoker.revoke(
                 version.stored, pending.reason, key_compromised=pending.key_compromised
             )
             await self._update_record_after_revocation(version, pending.id, key_compromised=pending.key_compromised)
@@ -499,7 +508,7 @@ class DeletionService:
         """Mark, replace or delete a revoked version, if it is the current certificate."""
         serial = version.info.serial
         if version.has_copy:
-            await self.revocations.unrevoked.remove_copy(id, serial)
+            await self.unrevoked.remove_copy(id, serial)
         with trio.move_on_after(_RUNNING_JOB_TIMEOUT_SECONDS), suppress(AcmeManagerError):
             await self.certificates.wait_for_order(id)  # it may be storing this version, or its successor
         successor = None if key_compromised else await self._find_successor_in_use(id, version.info)
@@ -573,12 +582,12 @@ class DeletionService:
         await self.deps.jobs.wait_until_admitted()  # the order's record is known then
         stored = None
         with suppress(InvalidRequest):  # the request may have failed because its ID can't be stored
-            stored, _ = await self.issuing.store.read_version(id)
+            stored, _ = await self.store.read_version(id)
         if stored is not None:  # the previous leader completed the request
-            self.issuing.store.publish(stored)
+            self.store.publish(stored)
             raise CertificateExists(id.key)
-        await self.issuing.open_orders.withdraw(id)
-        self.issuing.attempts.delete_attempts(id)
+        await self.open_orders.withdraw(id)
+        self.attempts.delete_attempts(id)
 
 
 def _was_due_for_renewal(old: CertificateVersion, new: CertificateVersion) -> bool:

@@ -31,11 +31,14 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import WorkerStats, wrap_loop_in_context
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -111,6 +114,8 @@ class IdentityScan:
 
     deps: NodeDeps
     revocations: RevocationService
+    unrevoked: UnrevokedCertificates
+    versions: CertificateVersionStore
     _progress: _ScanProgress | None = attrs.field(default=None, init=False)
 
     @asynccontextmanager
@@ -147,7 +152,7 @@ class IdentityScan:
         self.deps.state.require_loaded()
         certificates = self.deps.state.certificates.iter_records_cooperatively()
         records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
-        copies = await self.revocations.unrevoked.copies.stored.list_names()
+        copies = await self.unrevoked.copies.stored.list_names()
         return _ScanProgress(issuers=issuers, records=records, copies=list(copies))
 
     async def _scan_remaining(self, progress: _ScanProgress) -> None:
@@ -155,7 +160,7 @@ class IdentityScan:
             self._record_findings(progress, await self._scan_record(progress.records[-1], progress.issuers))
             progress.records.pop()
         while progress.copies:
-            copy = await self.revocations.unrevoked.copies.stored.read_or_skip(progress.copies[-1])
+            copy = await self.unrevoked.copies.stored.read_or_skip(progress.copies[-1])
             if copy is not None:
                 self._record_findings(
                     progress, list(_find_unrequested_identities(copy.stored, copy.stored.certificate, progress.issuers))
@@ -164,11 +169,11 @@ class IdentityScan:
 
     async def _scan_record(self, id: CertificateId, issuers: frozenset[str]) -> Collection[IdentityFinding]:
         """Inspect the valid certificates of a record. That takes one read, unless a certificate looks suspicious."""
-        newest = await self.revocations.versions.read_newest(id)
+        newest = await self.versions.read_newest(id)
         if not newest or newest[0].stored is None:
             return ()
         current = newest[0].stored.certificate
-        valid = [*newest, *self.revocations.versions.list_other_valid_certificates(newest[0], id)]
+        valid = [*newest, *self.versions.list_other_valid_certificates(newest[0], id)]
         if not any(
             version.stored and any(_find_unrequested_identities(version.stored, current, issuers)) for version in valid
         ):
@@ -244,9 +249,11 @@ def _find_unrequested_identities(
         )
 
 
-def schedule_identity_scan(deps: NodeDeps, revocations: RevocationService) -> None:
+def schedule_identity_scan(deps: NodeDeps, revocation: RevocationServices) -> None:
     """Schedule the scan on the leader."""
-    scan = IdentityScan(deps=deps, revocations=revocations)
+    scan = IdentityScan(
+        deps=deps, revocations=revocation.actions, unrevoked=revocation.unrevoked, versions=revocation.versions
+    )
     leader_tasks = deps.tasks.on_leader
     leader_tasks.add_loops(
         wrap_loop_in_context(

@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.certificate_store.versions import CertificateVersion
+from acme_manager.server.services.certificate_store.versions import CertificateVersion, RevokedSerials
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
@@ -34,12 +34,13 @@ class LeakedVersionFinder:
     deps: NodeDeps
     reports: HostReportRegistry
     revocations: RevocationService
+    revoked: RevokedSerials
     # By the certificate's ID and current fingerprint.
     _version_keys: dict[tuple[str, str], Sequence[_VersionKey]] = attrs.field(factory=dict, init=False)
 
     async def run_once(self) -> WorkerStats:
         """Check the imported certificates that have outdated hosts. Raises StorageUnavailable, NotLeader, NoQuorum."""
-        revoked = self.revocations.revoker.revoked
+        revoked = self.revoked
         if self.deps.ring.get_data_format() < formats.LEAKED_VERSIONS or not revoked.has_any_leaked_key():
             return {}
         checked: dict[tuple[str, str], Sequence[_VersionKey]] = {}

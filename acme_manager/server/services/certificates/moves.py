@@ -26,17 +26,22 @@ from acme_manager.domain.certificates.identity import is_same_certificate, with_
 from acme_manager.domain.certificates.issued import detach_from_storage_path
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
-from acme_manager.server.services.certificate_store.versions import LoadedVersion
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.certificate_store.store import CertificateStore
+from acme_manager.server.services.certificate_store.versions import LoadedVersion, RevokedSerials
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.pending_moves import PendingMove, PendingMoves
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.preflight.validation import check_certificate_name, check_new_certificate_id
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -45,7 +50,6 @@ class CertificateMoves:
     """Moves certificates to another ID. Checks run on any node, and moves on the leader."""
 
     deps: NodeDeps
-    issuing: IssuanceService
     archive: CertificateArchive
     certificates: CertificateService
     owners: OwnerDirectory
@@ -53,6 +57,13 @@ class CertificateMoves:
     fetches: CertificateFetchLog
     restore_reviews: RestoreReviews
     pending_moves: PendingMoves
+    authorization: CertificateAuthorizer
+    store: CertificateStore
+    pending_csrs: PendingCsrStore
+    open_orders: OpenOrders
+    attempts: IssuanceAttemptLog
+    revocations: RevocationService
+    revoked: RevokedSerials
 
     async def rename(
         self, old_id: CertificateId, new_id: CertificateId, *, versions: Container[str] | None, preview: bool
@@ -119,7 +130,7 @@ class CertificateMoves:
         Raises InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, and the errors of `_move_record`.
         """
         self._check_movable(current, moved)
-        authorization = self.certificates.authorization
+        authorization = self.authorization
         changes_owner = moved.owner != current.owner
         if changes_owner:
             authorization.authorize_certificate(build_administrator_token(moved.owner), moved)
@@ -134,8 +145,8 @@ class CertificateMoves:
 
     async def finish_interrupted(self, move: PendingMove) -> None:
         """Complete a move that has left the certificate under both IDs."""
-        source, _ = await self.issuing.store.read_version(CertificateId.from_key(move.source))
-        target, _ = await self.issuing.store.read_version(CertificateId.from_key(move.target))
+        source, _ = await self.store.read_version(CertificateId.from_key(move.source))
+        target, _ = await self.store.read_version(CertificateId.from_key(move.target))
         if source and target and is_same_certificate(source.certificate, target.certificate):
             await self._move_record(source.certificate.id, target.certificate.id, None)
 
@@ -144,8 +155,7 @@ class CertificateMoves:
         if moved.owner != current.owner:
             self._check_no_client_blocks_transfer(current, moved.owner)
         self.restore_reviews.reject_held_names(None, current, current)
-        revoked = self.issuing.open_orders.revocations.versions.revoked
-        if revoked.get_key_status(derive_key_identifier(current), current) is KeyStatus.COMPROMISED:
+        if self.revoked.get_key_status(derive_key_identifier(current), current) is KeyStatus.COMPROMISED:
             raise InvalidRequest(
                 "the certificate's private key was exposed: replace the key first, then transfer or rename the "
                 "certificate"
@@ -208,7 +218,7 @@ class CertificateMoves:
         """Raise Conflict if an import under the new ID would not find the key of a pending CSR."""
         if certificate.renewer is not Renewer.PERSON:
             return
-        pending = await self.certificates.manual_orders.csrs.get(certificate.id)
+        pending = await self.pending_csrs.get(certificate.id)
         if pending is not None:
             raise Conflict(f"{certificate.key} has a pending CSR: first import its certificate, or cancel the CSR")
 
@@ -223,7 +233,7 @@ class CertificateMoves:
         Raises CertificateNotFound, EditConflict, Conflict if a different certificate has the new ID, StaleVersion,
         StorageUnavailable, StorageDenied.
         """
-        store = self.issuing.store
+        store = self.store
         now = to_unix_milliseconds(self.deps.clock.now())
         async with self.deps.jobs.record_locks.hold(old_id.key):
             stored, _ = await store.read_version(old_id)
@@ -240,23 +250,22 @@ class CertificateMoves:
             async with self.pending_moves.record(PendingMove(source=old_id.key, target=new_id.key)):
                 if existing is None or existing.certificate.issued_at < current.issued_at:
                     moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now)
-                    self.issuing.attempts.delete_attempts(new_id)  # of a deleted certificate
+                    self.attempts.delete_attempts(new_id)  # of a deleted certificate
                     await store.write(
                         detach_from_storage_path(attrs.evolve(stored, certificate=moved)), expected=version
                     )
                     if new_id.owner == old_id.owner:
-                        self.issuing.attempts.copy_attempts(old_id, new_id)
+                        self.attempts.copy_attempts(old_id, new_id)
                 else:
                     moved = existing.certificate
                     store.publish(existing)
-                orders = self.issuing.open_orders
-                await orders.revocations.move_copies(own_versions, moved, [normalize_serial(moved.serial)])
+                await self.revocations.move_copies(own_versions, moved, [normalize_serial(moved.serial)])
                 if new_id.owner == old_id.owner:
-                    await orders.revocations.copy_predecessors(old_id, own_versions, moved)
+                    await self.revocations.copy_predecessors(old_id, own_versions, moved)
                     await self.fetches.copy_downloads(old_id, moved)
                     await self.reports.follow_rename(old_id.key, moved, partial(self._can_host_read, moved))
                 self.fetches.places.follow_move(old_id.key, moved)
-                await orders.withdraw(old_id)
+                await self.open_orders.withdraw(old_id)
                 await store.purge(old_id)
         return moved
 
@@ -275,7 +284,7 @@ class CertificateMoves:
 
         Raises InvalidRequest if another program keeps data in the secret, StorageUnavailable, StorageDenied.
         """
-        revocations = self.issuing.open_orders.revocations
+        revocations = self.revocations
         versions = await revocations.read_all_versions(old_id)
         if any(version.has_foreign_fields for version in versions):
             raise InvalidRequest(

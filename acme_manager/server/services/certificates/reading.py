@@ -25,10 +25,9 @@ from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.versions.check import list_version_warnings
-from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
-from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import CertificateVersion, distinct_valid_versions
-from acme_manager.server.services.orders.open_orders import OpenOrders
+from acme_manager.server.services.orders.wiring import OrderServices
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _VERSION_READ_TIMEOUT_SECONDS = 5.0
@@ -40,16 +39,14 @@ _RECENT_VERSION_COUNT = 10  # versions to show whether or not they are valid
 class CertificateReader:
     """Read-only queries on certificates. `access` limits the results to those that a caller may see."""
 
-    def __init__(
-        self, deps: NodeDeps, store: CertificateStore, attempts: IssuanceAttemptLog, orders: OpenOrders
-    ) -> None:
+    def __init__(self, deps: NodeDeps, orders: OrderServices, revocation: RevocationServices) -> None:
         self._deps = deps
         self._state = deps.state
-        self._store = store
-        self._attempts = attempts
-        self._orders = orders
-        self._revocations = orders.revocations
-        self._revoked = orders.revocations.versions.revoked
+        self._store = orders.store
+        self._attempts = orders.attempts
+        self._orders = orders.open_orders
+        self._revocations = revocation.actions
+        self._revoked = revocation.revoked
 
     async def get(self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES) -> StoredCertificate:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""

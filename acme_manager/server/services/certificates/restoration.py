@@ -29,11 +29,14 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.restore_review import RestoreReviews
-from acme_manager.server.services.certificate_store.archive import ArchivedCertificate
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
+from acme_manager.server.services.certificate_store.archive import ArchivedCertificate, CertificateArchive
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
 from acme_manager.server.services.certificate_store.store import CertificateStore
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.certificates.pending_moves import PendingMove, PendingMoves
@@ -44,6 +47,7 @@ from acme_manager.server.services.preflight.validation import (
     check_token_may_modify,
 )
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import Job
 
@@ -61,6 +65,11 @@ class RestorationService:
     restore_reviews: RestoreReviews
     version_checker: VersionChecker
     pending_moves: PendingMoves
+    authorization: CertificateAuthorizer
+    attempts: IssuanceAttemptLog
+    archive: CertificateArchive
+    unrevoked: UnrevokedCertificates
+    versions: CertificateVersionStore
 
     async def restore(
         self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
@@ -113,12 +122,11 @@ class RestorationService:
                 advice=f"another certificate has the ID {shorten_id(restored.key)}. Restore the deleted certificate "
                 "under a new name",
             )
-        authorization = self.certificates.authorization
         if stored is None:
             async with sending_approval_requests():
-                authorization.authorize_certificate(caller, restored, request_approval=True)
+                self.authorization.authorize_certificate(caller, restored, request_approval=True)
         move = PendingMove(source=original.key, target=restored.key, deletion_id=archived.deletion_id)
-        with authorization.reserve_quota(restored) if stored is None else nullcontext():
+        with self.authorization.reserve_quota(restored) if stored is None else nullcontext():
             async with self.pending_moves.record(move):
                 if stored is None:
                     # A leftover record would make the next leader revoke the certificate.
@@ -146,7 +154,7 @@ class RestorationService:
             if stored is None:
                 return
             self.store.publish(stored)
-        for archived in await self.archiver.archive.find(source_id):
+        for archived in await self.archive.find(source_id):
             is_restored = archived.is_version_of(replace(stored.certificate, name=source_id.name))
             if is_restored and archived.deletion_id == move.deletion_id:
                 await self._remove_from_archive(archived, stored.certificate)
@@ -157,8 +165,8 @@ class RestorationService:
             await self._move_versions(archived, restored)
         if restored.key == original.key:
             with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
-                await self.revocations.unrevoked.remove_copy(restored.id, normalize_serial(original.serial))
-        await self.archiver.archive.discard(original)
+                await self.unrevoked.remove_copy(restored.id, normalize_serial(original.serial))
+        await self.archive.discard(original)
 
     async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
         """Return the deleted certificate that the caller means. Raises CertificateNotFound, CertificateExists."""
@@ -206,7 +214,7 @@ class RestorationService:
         """Store a certificate from the archive. Its earlier versions stay revocable through their copies."""
         certificate = replace(restored, updated_at=to_unix_milliseconds(self.deps.clock.now()), others="")
         stored = attrs.evolve(archived.stored, certificate=certificate, issued="")
-        self.removal.issuing.attempts.delete_attempts(restored.id)  # of another certificate
+        self.attempts.delete_attempts(restored.id)  # of another certificate
         return await self.store.write(stored, expected=newest_version)
 
     async def _move_versions(self, archived: ArchivedCertificate, restored: Certificate) -> None:
@@ -222,4 +230,4 @@ class RestorationService:
         if is_at_former_path and not any(version.has_foreign_fields for version in versions):
             await self.store.purge(original.id)
         else:
-            await self.revocations.versions.destroy_versions(original.id, own_versions)
+            await self.versions.destroy_versions(original.id, own_versions)

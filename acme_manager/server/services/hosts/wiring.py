@@ -12,9 +12,9 @@ import attrs
 
 from acme_manager.common.build import AgentPackageRepository
 from acme_manager.server.services.access.wiring import AccessServices
-from acme_manager.server.services.activity.wiring import ActivityServices
-from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
@@ -31,7 +31,6 @@ from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _HOST_COUNT_INTERVAL_SECONDS = 60.0
-_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
 _TOKEN_MIGRATION_INTERVAL_SECONDS = 60.0
 _UNMANAGED_CHECK_INTERVAL_SECONDS = 60.0
 
@@ -50,23 +49,6 @@ class HostServices:
     streams: AgentStreams
 
 
-def build_host_reports(deps: NodeDeps) -> HostReportRegistry:
-    """Build the registry of host reports, which also detects offline hosts."""
-    reports = HostReportRegistry(deps.ring, deps.clock, deps.collections, deps.state.serials)
-    deps.tasks.add_subscriptions(reports.subscribed)
-    deps.tasks.on_every_node.add_loops(reports.detect_offline_hosts_forever)
-    return reports
-
-
-def build_host_token_binder(deps: NodeDeps, access: AccessServices, audit: AuditLog) -> HostTokenBinder:
-    """Build the service that binds the tokens of hosts to their certificates."""
-    binder = HostTokenBinder(deps=deps, tokens=access.tokens, audit=audit)
-    deps.tasks.on_leader.add_periodic_worker(
-        _TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", binder.bind_legacy_tokens
-    )
-    return binder
-
-
 def build_host_enrollment(deps: NodeDeps, access: AccessServices) -> HostEnrollment:
     """Build the service that exchanges enrollment codes for tokens."""
     return HostEnrollment(
@@ -82,23 +64,24 @@ def build_host_indexes(deps: NodeDeps, reports: HostReportRegistry, plans: Renew
     return indexes
 
 
-def build_host_services(
+def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
-    activity: ActivityServices,
+    core: CoreServices,
     access: AccessServices,
     *,
     inspector: HostAccessInspector,
-    token_binder: HostTokenBinder,
+    enrollment: HostEnrollment,
+    discovery: DiscoveryInventory,
     indexes: HostIndexes,
     discovered_expiry: DiscoveredExpiryMonitor,
     isolation: IsolationMonitor,
 ) -> HostServices:
     """Build the remaining host services, and bundle them with the parts that were built earlier."""
     tasks = deps.tasks
-    reports = inspector.reports
-    changes = HostChanges(reports=reports, on_host_removed=activity.discovery.remove_host_observations)
+    reports = core.host_reports
+    changes = HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations)
     tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, changes.load_reports)
-    migration = HostTokenMigration(deps=deps, tokens=access.tokens, audit=inspector.audit)
+    migration = HostTokenMigration(deps=deps, tokens=access.tokens, audit=core.audit)
     tasks.on_leader.add_periodic_worker(
         _TOKEN_MIGRATION_INTERVAL_SECONDS, "host token migration", migration.remove_default_end_dates
     )
@@ -113,10 +96,10 @@ def build_host_services(
     return HostServices(
         reports=reports,
         changes=changes,
-        enrollment=inspector.enrollment,
-        token_binder=token_binder,
+        enrollment=enrollment,
+        token_binder=core.host_token_binder,
         access=inspector,
         tokens_without_host=TokensWithoutHost(state=deps.state, reports=reports),
         catalogue=catalogue,
-        streams=build_agent_streams(deps, activity, access, reports, catalogue, isolation),
+        streams=build_agent_streams(deps, core.activity, access, reports, catalogue, isolation),
     )

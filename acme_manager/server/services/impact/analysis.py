@@ -25,8 +25,10 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import FlawKind, Verdict
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.effects import (
     EFFECTS,
     REVOKED_UNTIL_NEXT_RUN,
@@ -50,6 +52,7 @@ from acme_manager.server.services.impact.model import (
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_users import TokenUserFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _IF_NAME_IS_USED = "The outage occurs only if clients get this certificate for a removed name."
@@ -67,6 +70,9 @@ class ImpactAnalyzer:
     fetches: CertificateFetchLog
     side_effects: SideEffectFinder
     version_checker: VersionChecker
+    reports: HostReportRegistry
+    downloads: DownloadedCopies
+    revocations: RevocationService
 
     async def analyze_certificate(
         self, certificate: Certificate, action: ImpactAction, access: CertificateAccessFilter
@@ -222,7 +228,7 @@ class ImpactAnalyzer:
         if token is not None and has_token_expired(token, self.deps.clock.now()) and is_token_short_lived(token):
             return ""  # lost records of API clients don't matter, because these clients no longer count
         certificate = self.deps.state.certificates.get(object_id) if kind == "certificate" else None
-        if certificate is not None and self.holders.downloads.may_miss_scripts(certificate):
+        if certificate is not None and self.downloads.may_miss_scripts(certificate):
             return "the server records only the certificate's latest callers"
         gap_end = self._find_gap_end(kind, object_id, token_ids)
         return f"the records of API clients before {format_utc_time(gap_end)} are incomplete" if gap_end else ""
@@ -295,7 +301,7 @@ class ImpactAnalyzer:
         certificate = self.deps.state.certificates.get(certificate_id.key) or Certificate(**asdict(certificate_id))
         missing_evidence = self._describe_missing_evidence("certificate", certificate.key, ())
         # Some agents report only a fingerprint, which only the stored version can resolve.
-        identifiers = set(self.holders.reports.identifiers_in_use(certificate_id))
+        identifiers = set(self.reports.identifiers_in_use(certificate_id))
         for holder in await self.list_holders(certificate):
             identifiers.update(holder.versions)
             if UNKNOWN_SERIAL in holder.versions and holder.kind is not DependentKind.HOST:

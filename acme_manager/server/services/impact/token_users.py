@@ -16,7 +16,9 @@ from acme_manager.domain.relations import Relation
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.effects import Outage, get_outages
 from acme_manager.server.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
 from acme_manager.server.services.impact.model import Dependent, DependentKind, ImpactAction
@@ -30,6 +32,8 @@ class TokenUserFinder:
     deps: NodeDeps
     holders: HolderFinder
     acme_clients: AcmeClientQueries
+    reports: HostReportRegistry
+    fetches: CertificateFetchLog
 
     async def list_dependents(self, tokens: Sequence[Token], action: ImpactAction) -> list[Dependent]:
         """Return the users that an action on these tokens affects. Previews, alerts and the cleanup share this rule.
@@ -63,7 +67,7 @@ class TokenUserFinder:
         """Return each user of a token once for each certificate that the user has."""
         state = self.deps.state
         holders: list[Holder] = []
-        async for host in CooperativeIterator(self.holders.reports.list_reports_sent_with_token(token.id)):
+        async for host in CooperativeIterator(self.reports.list_reports_sent_with_token(token.id)):
             if token.id not in host.former_senders:
                 holders += self.holders.list_holdings_of_host(host, state.certificates, self.deps.clock.now())
         holders += await self._list_acme_holders(
@@ -92,7 +96,7 @@ class TokenUserFinder:
 
     async def _predict_for_reporting_host(self, token: Token, host_key: str, outage: Outage) -> list[Dependent]:
         """Return a host with the certificate that expires first on the host."""
-        host = self.holders.reports.all_reports().get(host_key)
+        host = self.reports.all_reports().get(host_key)
         if host is None or host.owner != token.username or token.id in host.former_senders:
             return []
         now = self.deps.clock.now()
@@ -121,8 +125,8 @@ class TokenUserFinder:
         """Return the host for which a token was created, unless a report says more."""
         if self._list_reporting_hosts(token):
             return []
-        last_use = self.holders.fetches.last_token_use(token.id)
-        reports = self.holders.reports.reports_of_host(token.username, token.host)
+        last_use = self.fetches.last_token_use(token.id)
+        reports = self.reports.reports_of_host(token.username, token.host)
         is_listed = any(not report.senders for report in reports)  # earlier releases recorded no senders
         if has_token_expired(token, self.deps.clock.now()) and last_use is None and not is_listed:
             return []  # the host was removed, or its setup was never finished
@@ -141,7 +145,7 @@ class TokenUserFinder:
 
     async def _predict_for_api_client(self, token: Token, _key: str, outage: Outage) -> list[Dependent]:
         """Return the sender of a token's recent requests, unless an agent accounts for these requests."""
-        last_use = self.holders.fetches.last_token_use(token.id)
+        last_use = self.fetches.last_token_use(token.id)
         if last_use is None or token.host:
             return []
         used_at = to_unix_milliseconds(last_use)
@@ -161,5 +165,5 @@ class TokenUserFinder:
 
     def _list_reporting_hosts(self, token: Token) -> list[HostReport]:
         """Return the hosts that report with a token, or have done so before they moved to another token."""
-        hosts = self.holders.reports.list_reports_sent_with_token(token.id)
+        hosts = self.reports.list_reports_sent_with_token(token.id)
         return [host for host in hosts if host.owner == token.username]

@@ -164,7 +164,7 @@ async def _were_names_just_added(analyzer: ImpactAnalyzer, certificate: Certific
     if abs(analyzer.deps.clock.now() - from_unix_milliseconds(certificate.issued_at)) >= _UNDO_WINDOW:
         return False
     try:
-        versions = await analyzer.holders.host_access.revocations.read_own_versions(certificate.id)
+        versions = await analyzer.revocations.read_own_versions(certificate.id)
     except Unavailable:
         return False
     if any(version.stored is None for version in versions):

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
-from acme_manager.server.services.impact.holders import HolderFinder
+from acme_manager.server.services.impact.holders import HolderFinder, MonitoredEndpoints
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_users import TokenUserFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
-def build_impact_analyzer(
+def build_impact_analyzer(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
     downloads: DownloadedCopies,
     host_access: HostAccessInspector,
@@ -23,25 +26,35 @@ def build_impact_analyzer(
     acme_clients: AcmeClientQueries,
     side_effects: SideEffectFinder,
     version_checker: VersionChecker,
+    *,
+    revocations: RevocationService,
+    reports: HostReportRegistry,
+    fetches: CertificateFetchLog,
+    endpoints: MonitoredEndpoints,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
     holders = HolderFinder(
         references=deps.references,
-        reports=host_access.reports,
-        fetches=downloads.fetches,
+        reports=reports,
+        fetches=fetches,
         downloads=downloads,
         clock=deps.clock,
         host_access=host_access,
         authorization=authorization,
         acme_clients=acme_clients,
-        endpoints=version_checker.endpoints,
+        endpoints=endpoints,
     )
     return ImpactAnalyzer(
         deps=deps,
         holders=holders,
-        token_users=TokenUserFinder(deps=deps, holders=holders, acme_clients=acme_clients),
-        fetches=downloads.fetches,
+        token_users=TokenUserFinder(
+            deps=deps, holders=holders, acme_clients=acme_clients, reports=reports, fetches=fetches
+        ),
+        reports=reports,
+        downloads=downloads,
+        revocations=revocations,
+        fetches=fetches,
         side_effects=side_effects,
         version_checker=version_checker,
     )

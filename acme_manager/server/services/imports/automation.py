@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.imports.requests import AutomationParams
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.preflight.validation import check_csr_has_new_key
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -31,6 +32,7 @@ class RenewalAutomation:
 
     deps: NodeDeps
     certificates: CertificateService
+    authorization: CertificateAuthorizer
 
     async def switch(self, caller: Token, id: CertificateId, params: AutomationParams) -> Certificate:
         """Switch a certificate, and wait for its order. Raises Conflict, and as CertificateService.update does."""
@@ -55,7 +57,7 @@ class RenewalAutomation:
             raise InvalidRequest("choose the ACME issuer or private CA that is to renew the certificate", "issuer")
         ordered = self.certificates.validate_changes(caller, build_order_params(current, params), current)
         # Anybody can make a certificate to import, so the new issuer's rules apply to all of its names.
-        self.certificates.authorization.authorize_new_issuer(caller, ordered)
+        self.authorization.authorize_new_issuer(caller, ordered)
         check_csr_has_new_key(self.deps.state.directives.get_requirements(current), ordered, current)
         self.certificates.validate_csr_key(ordered.csr, ordered.key)
         requested = replace(ordered, issuer=current.issuer, renewal_count=current.renewal_count + 1)

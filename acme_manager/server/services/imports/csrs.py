@@ -32,9 +32,9 @@ from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.imports.orders import build_other_key_conflict, has_unique_key
 from acme_manager.server.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
-from acme_manager.server.services.orders.manual import build_other_key_conflict, has_unique_key
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 

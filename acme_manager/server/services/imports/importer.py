@@ -27,13 +27,18 @@ from acme_manager.domain.imports.chain import ImportedChain, ImportedLeaf, build
 from acme_manager.domain.imports.requests import ImportOptions
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
+from acme_manager.server.services.audit.certificates import CertificateAudit
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.imports.keys import ImportKeyFinder, KeySource
+from acme_manager.server.services.imports.orders import ManualOrders
 from acme_manager.server.services.imports.review import ImportReview, ImportReviewer
 from acme_manager.server.services.imports.targets import ImportTarget, ImportTargets
 from acme_manager.server.services.imports.uploads import Upload, UploadedFile, UploadReader
-from acme_manager.server.services.orders.issuing import IssuanceService
-from acme_manager.server.services.orders.manual import ManualOrders
+from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.revocation.revocation import report_unrevoked_import
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -58,9 +63,14 @@ class CertificateImporter:
     targets: ImportTargets
     keys: ImportKeyFinder
     reviewer: ImportReviewer
-    issuing: IssuanceService
     orders: ManualOrders
     revoked: RevokedSerials
+    authorization: CertificateAuthorizer
+    store: CertificateStore
+    pending_csrs: PendingCsrStore
+    open_orders: OpenOrders
+    attempts: IssuanceAttemptLog
+    audit: CertificateAudit
     _reader: UploadReader = attrs.field(factory=UploadReader, init=False)
 
     async def import_files(
@@ -134,7 +144,7 @@ class CertificateImporter:
             report_unrevoked_import(target.id, current.certificate.serial)
         if key.is_pending_csr:
             with suppress(Unavailable):  # the CSR is no longer pending, and the leader deletes its record later
-                await self.orders.csrs.delete(target.id)
+                await self.pending_csrs.delete(target.id)
         return result
 
     def _build_chain(self, leaf: ImportedLeaf, upload: Upload, target: ImportTarget) -> ImportedChain:
@@ -148,13 +158,13 @@ class CertificateImporter:
 
     async def _store(self, stored: StoredCertificate, target: ImportTarget) -> None:
         certificate = stored.certificate
-        with self.targets.certificates.authorization.reserve_quota(certificate):
+        with self.authorization.reserve_quota(certificate):
             await self.deps.ring.confirm_leadership()
-            await self.issuing.open_orders.withdraw(certificate.id)  # of a failed switch to automatic renewal
-            await self.issuing.store.write(stored, expected=target.version)
-        self.issuing.audit.record_issuance(stored, self.issuing.audit.find_order_origin(certificate), "imported")
+            await self.open_orders.withdraw(certificate.id)  # of a failed switch to automatic renewal
+            await self.store.write(stored, expected=target.version)
+        self.audit.record_issuance(stored, self.audit.find_order_origin(certificate), "imported")
         with suppress(Unavailable):
-            self.issuing.attempts.delete_attempts(certificate.id)
+            self.attempts.delete_attempts(certificate.id)
         _log.info("certificate imported", key=certificate.key, serial=certificate.serial, expires=certificate.expires)
 
 

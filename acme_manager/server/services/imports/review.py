@@ -18,8 +18,10 @@ from acme_manager.domain.imports.requests import ImportOptions
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate, Flaw, FlawKind, Verdict
+from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Impact
+from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.imports.keys import KeySource
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -70,6 +72,8 @@ class ImportReviewer:
     deps: NodeDeps
     analyzer: ImpactAnalyzer
     key_reuse: KeyReusePolicy
+    version_checker: VersionChecker
+    revoked: RevokedSerials
 
     async def review(
         self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, current: StoredCertificate | None
@@ -79,7 +83,7 @@ class ImportReviewer:
         if current is not None:
             expected_names += current.certificate.identifiers
         candidate = Candidate(names=tuple(dict.fromkeys(expected_names)), chain=chain.pem, trust=chain.trust)
-        verdict = self.analyzer.version_checker.check(current, candidate, CONFIRMABLE_FLAWS)
+        verdict = self.version_checker.check(current, candidate, CONFIRMABLE_FLAWS)
         if verdict.blocking:
             raise InvalidRequest("; ".join(flaw.reason for flaw in verdict.blocking), "files")
         self._reject_replaced_key(leaf, key, current)
@@ -104,7 +108,7 @@ class ImportReviewer:
         if current is not None and extract_leaf_public_key(current.cert) == leaf.public_key:
             version_with_key = current.certificate
         elif not key.is_pending_csr:
-            self.analyzer.version_checker.revoked.require_known_key_status(hash_public_key(leaf.public_key), "files")
+            self.revoked.require_known_key_status(hash_public_key(leaf.public_key), "files")
         reason = self.key_reuse.find_reason_to_replace_key(version_with_key) if version_with_key else ""
         if reason:
             raise InvalidRequest(

@@ -22,9 +22,11 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
-from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.imports.orders import ManualOrders
 from acme_manager.server.services.preflight.validation import (
     check_certificate_name,
     check_new_certificate_id,
@@ -54,6 +56,9 @@ class ImportTargets:
     deps: NodeDeps
     certificates: CertificateService
     store: CertificateStore
+    authorization: CertificateAuthorizer
+    orders: ManualOrders
+    pending_csrs: PendingCsrStore
 
     async def run_as_job(self, caller: Token, id: CertificateId, work: Callable[[ImportTarget], Awaitable[T]]) -> T:
         """Run `work` while nothing else can change the certificate.
@@ -61,7 +66,7 @@ class ImportTargets:
         Raises CertificateExists if the ID is hidden from the caller, and Conflict, InvalidRequest, MissingScope,
         NameNotAllowed and OperationInProgress.
         """
-        self.certificates.manual_orders.check_available()
+        self.orders.check_available()
         await self.certificates.wait_until_request_can_be_validated(id)
         id = self.certificates.resolve_id(id)
         check_certificate_name(id.name)
@@ -76,7 +81,7 @@ class ImportTargets:
 
     async def _load(self, caller: Token, id: CertificateId) -> ImportTarget:
         current, version = await self.store.read_version(id)
-        pending = await self.certificates.manual_orders.csrs.get(id)
+        pending = await self.pending_csrs.get(id)
         for existing in (current, pending):
             if existing is None:
                 continue
@@ -115,8 +120,7 @@ class ImportTargets:
 
     async def authorize_names(self, caller: Token, requested: Certificate, *, request_approval: bool) -> None:
         """Raise NameNotAllowed, NameOnHold or Conflict unless the caller may hold the certificate's names now."""
-        authorization = self.certificates.authorization
         self.certificates.reject_order_on_hold(caller, requested)
-        authorization.check_deleted_certificate_limit(requested)
+        self.authorization.check_deleted_certificate_limit(requested)
         async with sending_approval_requests():
-            authorization.authorize_certificate(caller, requested, request_approval=request_approval)
+            self.authorization.authorize_certificate(caller, requested, request_approval=request_approval)

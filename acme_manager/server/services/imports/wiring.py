@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.imports.automation import RenewalAutomation
 from acme_manager.server.services.imports.csrs import CsrService
 from acme_manager.server.services.imports.importer import CertificateImporter
 from acme_manager.server.services.imports.keys import ImportKeyFinder
+from acme_manager.server.services.imports.orders import ManualOrders
 from acme_manager.server.services.imports.review import ImportReviewer
 from acme_manager.server.services.imports.targets import ImportTargets
-from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -23,22 +23,40 @@ class ImportServices:
     importer: CertificateImporter
     csrs: CsrService
     automation: RenewalAutomation
+    orders: ManualOrders
 
 
-def build_import_services(
-    deps: NodeDeps, issuing: IssuanceService, certificates: CertificateService, analyzer: ImpactAnalyzer
-) -> ImportServices:
+def build_import_services(deps: NodeDeps, core: CoreServices, analyzer: ImpactAnalyzer) -> ImportServices:
     """Create the services on top of the certificate actions."""
-    targets = ImportTargets(deps=deps, certificates=certificates, store=issuing.store)
-    orders = certificates.manual_orders
-    versions = issuing.open_orders.revocations.versions
-    revoked = versions.revoked
-    keys = ImportKeyFinder(csrs=orders.csrs, versions=versions)
-    reviewer = ImportReviewer(deps=deps, analyzer=analyzer, key_reuse=issuing.key_reuse)
+    certificates = core.certificates.actions
+    authorization = core.certificates.authorization
+    store = core.orders.store
+    csrs = core.orders.pending_csrs
+    key_reuse = core.orders.key_reuse
+    revoked = core.revocation.revoked
+    orders = ManualOrders(deps, store, csrs)
+    targets = ImportTargets(
+        deps=deps, certificates=certificates, store=store, authorization=authorization, orders=orders, pending_csrs=csrs
+    )
+    reviewer = ImportReviewer(
+        deps=deps, analyzer=analyzer, key_reuse=key_reuse, version_checker=core.orders.version_checker, revoked=revoked
+    )
     return ImportServices(
         importer=CertificateImporter(
-            deps=deps, targets=targets, keys=keys, reviewer=reviewer, issuing=issuing, orders=orders, revoked=revoked
+            deps=deps,
+            targets=targets,
+            keys=ImportKeyFinder(csrs=csrs, versions=core.revocation.versions),
+            reviewer=reviewer,
+            orders=orders,
+            revoked=revoked,
+            authorization=authorization,
+            store=store,
+            pending_csrs=csrs,
+            open_orders=core.orders.open_orders,
+            attempts=core.orders.attempts,
+            audit=core.certificate_audit,
         ),
-        csrs=CsrService(deps=deps, targets=targets, store=orders.csrs, key_reuse=issuing.key_reuse, revoked=revoked),
-        automation=RenewalAutomation(deps=deps, certificates=certificates),
+        csrs=CsrService(deps=deps, targets=targets, store=csrs, key_reuse=key_reuse, revoked=revoked),
+        automation=RenewalAutomation(deps=deps, certificates=certificates, authorization=authorization),
+        orders=orders,
     )

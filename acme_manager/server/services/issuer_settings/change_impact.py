@@ -23,6 +23,7 @@ from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.server.dns.challenge import split_challenge_type_and_provider
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.effects import BLOCKING_SETTINGS
 from acme_manager.server.services.impact.losses import CertificateLoss
@@ -33,6 +34,7 @@ from acme_manager.server.services.impact.model import (
     ImpactAction,
     build_missing_impact,
 )
+from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.ca_identity import identify_ca
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.issuers.renewal_risks import RenewalComparison, RenewalRisk
@@ -84,6 +86,8 @@ class SettingsImpactAnalyzer:
     _deps: NodeDeps
     _impact: ImpactAnalyzer
     _dns_status: DnsStatusRecords
+    _version_checker: VersionChecker
+    _versions: CertificateVersionStore
 
     async def analyze_issuer(self, name: str, deleted_keys: Collection[str] = ()) -> Impact:
         """Return the impact of deleting an issuer, after the certificates with `deleted_keys`."""
@@ -127,7 +131,7 @@ class SettingsImpactAnalyzer:
         if identify_ca(updated) == identify_ca(config.issuers[updated.name]):
             return impact
         renewed = await self._list_renewed_by(updated.name)
-        affected = await self._impact.version_checker.preview_renewals(renewed, updated, TRUST_FLAWS)
+        affected = await self._version_checker.preview_renewals(renewed, updated, TRUST_FLAWS)
         if not affected:
             return impact
         warnings = [f"{reason}: {_format_labels(certificates)}." for reason, certificates in affected.items()]
@@ -206,7 +210,7 @@ class SettingsImpactAnalyzer:
 
     async def _describe_earlier_versions(self, issuer: str) -> list[str]:
         """Return warnings about an issuer's valid versions of certificates that now have another issuer."""
-        versions = self._impact.side_effects.shared_keys.versions
+        versions = self._versions
         candidates = [  # only storage has the issuers of earlier versions
             certificate
             async for certificate in self._deps.state.certificates.iter_records_cooperatively()

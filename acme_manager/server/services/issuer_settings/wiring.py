@@ -10,8 +10,10 @@ from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.relations import Relation
 from acme_manager.server.dns.credentials import is_reserved_for_owner
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
+from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.change_impact import (
     SettingsImpactAnalyzer,
     list_credentials_references,
@@ -43,6 +45,8 @@ def build_issuer_settings_service(
     deps: NodeDeps,
     store: IssuerSettingsStore,
     impact: ImpactAnalyzer,
+    version_checker: VersionChecker,
+    versions: CertificateVersionStore,
     clean_up_deleted_credentials: Callable[[str], Awaitable[None]],
 ) -> IssuerSettingsService:
     """Create the service. Starts nothing."""
@@ -77,7 +81,7 @@ def build_issuer_settings_service(
         store=store,
         validator=IssuerSettingsValidator(deps, store),
         losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
-        change_impact=SettingsImpactAnalyzer(deps, impact, dns_status),
+        change_impact=SettingsImpactAnalyzer(deps, impact, dns_status, version_checker, versions),
         dns_status=dns_status,
         clean_up_deleted_credentials=clean_up_deleted_credentials,
     )

@@ -31,7 +31,9 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.access.teams.store import TEAMS
 from acme_manager.server.services.access.tokens.service import Tokens
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.backup.inventory import compare_inventories, group_differences
+from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.server.services.certificates.deletion import RemovalKind
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.collections.synchronizer import Difference
@@ -43,7 +45,7 @@ from acme_manager.server.services.leader.differences import (
 )
 from acme_manager.server.services.leader.retry import retry_forever
 from acme_manager.server.services.leader.token_reconciler import TokenReconciler
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.access_changes import PreviousChanges
@@ -75,13 +77,15 @@ class StorageReconciler:
 
     deps: NodeDeps
     lifecycle: CertificateServices
-    issuing: IssuanceService
     apply_issuer_settings: Callable[[], Awaitable[None]]
     tokens: Tokens
     snapshot: IndexSnapshot
     metrics: ResyncMetrics
     rollbacks: StorageRollbackTracker
     restore_reviews: RestoreReviews
+    take_over: CertificateTakeOver
+    open_orders: OpenOrders
+    attempts: IssuanceAttemptLog
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _started_count: int = attrs.field(default=0, init=False)  # of comparisons
     # The result of the comparison that started last.
@@ -105,7 +109,7 @@ class StorageReconciler:
         compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))
         await retry_forever(partial(self.deps.access_changes.restore, changes))
         self.deps.state.announce_access_loaded(self.deps.ring.get_latest_stamp())
-        with self.issuing.take_over.loading():
+        with self.take_over.loading():
             open_orders = () if self.deps.is_test_copy else await self._resume_unfinished_work()
             self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
             compared = await retry_forever(partial(self._load_state, compared_tokens))
@@ -121,7 +125,7 @@ class StorageReconciler:
 
     async def _resume_unfinished_work(self) -> Collection[OrderRecord]:
         """Resume the orders and deletions of earlier leaders, and return the orders."""
-        open_orders = await retry_forever(self.issuing.open_orders.load)
+        open_orders = await retry_forever(self.open_orders.load)
         # Comparisons skip a certificate while its order runs, which can take days.
         await map_concurrently(
             lambda record: retry_forever(partial(self._reconcile_requested_certificate, record.certificate.id.key)),
@@ -138,7 +142,7 @@ class StorageReconciler:
                 url=record.order.url,
             )
             self.lifecycle.actions.resume_order(record)
-        await self.issuing.attempts.remove_pasted_private_keys()
+        await self.attempts.remove_pasted_private_keys()
         return open_orders
 
     async def _reconcile_requested_certificate(self, key: str) -> None:
@@ -157,7 +161,7 @@ class StorageReconciler:
         return None
 
     async def _load_state(self, compared_tokens: _TokenComparison | None) -> bool:
-        if self.snapshot.dirty_log.enabled and not await self.deps.ring.storage.is_rolled_back():
+        if self.deps.dirty_log.enabled and not await self.deps.ring.storage.is_rolled_back():
             async with self._lock:
                 if compared_tokens is None:
                     await self._compare_all_tokens()
@@ -285,7 +289,7 @@ class StorageReconciler:
         checkpoints = PeriodicYielder()
         keys = iter(keys)
         while batch := {key: entries[key] for key in islice(keys, _PUBLISH_BATCH_SIZE)}:
-            for key in [key for key in batch if self.snapshot.dirty_log.is_dirty(self.snapshot.certificate_path(key))]:
+            for key in [key for key in batch if self.deps.dirty_log.is_dirty(self.snapshot.certificate_path(key))]:
                 del batch[key]
                 skipped_keys.append(key)
             self.deps.state.publish_encoded_certificates(batch)
@@ -348,9 +352,7 @@ class StorageReconciler:
         )
         # An order that was resumed, and has not stored anything yet, hides no earlier certificate.
         is_new = (
-            current is None
-            and self.deps.state.certificates.get(id) is None
-            and not self.snapshot.dirty_log.is_dirty(path)
+            current is None and self.deps.state.certificates.get(id) is None and not self.deps.dirty_log.is_dirty(path)
         )
         if (is_new or self._is_idle_and_unchanged(id, current)) and (current != stored.certificate or not is_published):
             try:
@@ -382,14 +384,14 @@ class StorageReconciler:
         if certificate is None:
             return
         kind = RemovalKind.MANUAL
-        if self.issuing.take_over.is_loading:  # the previous leader may have deleted it without telling this node
+        if self.take_over.is_loading:  # the previous leader may have deleted it without telling this node
             kind = await self.lifecycle.deletion.find_removal_kind(certificate.id)
         if not self._is_idle_and_unchanged(key, certificate):
             return
         self.deps.state.unpublish_certificate(key, revoked=kind is RemovalKind.REVOKED)
         result.certificates_gone.append(key)
         if kind is RemovalKind.MANUAL:
-            self.issuing.attempts.record_manual_removal(certificate)
+            self.attempts.record_manual_removal(certificate)
             _log.info(
                 "certificate is no longer in storage, so it is no longer renewed. If the removal was not intended, "
                 "restore the certificate or request it again",

@@ -7,12 +7,13 @@ from functools import partial
 
 import attrs
 
-from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.access.restore_review import RestoreReviews
+from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.leader.differences import ResyncMetrics, StorageRollbackTracker
 from acme_manager.server.services.leader.preload import StatePreloader
 from acme_manager.server.services.leader.reconciler import StorageReconciler
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.runtime.background_tasks import run_and_save_on_shutdown
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
@@ -30,9 +31,10 @@ class LeaderServices:
 
 def make_leader_services(
     deps: NodeDeps,
-    issuing: IssuanceService,
+    orders: OrderServices,
     lifecycle: CertificateServices,
-    access: AccessServices,
+    tokens: Tokens,
+    restore_reviews: RestoreReviews,
     apply_issuer_settings: Callable[[], Awaitable[None]],
 ) -> LeaderServices:
     """Create the services that keep storage and the shared map consistent."""
@@ -55,17 +57,19 @@ def make_leader_services(
     reconciler = StorageReconciler(
         deps=deps,
         lifecycle=lifecycle,
-        issuing=issuing,
+        take_over=orders.take_over,
+        open_orders=orders.open_orders,
+        attempts=orders.attempts,
         apply_issuer_settings=apply_issuer_settings,
-        tokens=access.tokens,
-        restore_reviews=access.restore_reviews,
+        tokens=tokens,
+        restore_reviews=restore_reviews,
         snapshot=snapshot,
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot).run_until_loaded)
     tasks.on_leader.add_loops(
-        snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
+        deps.dirty_log.flush_continuously, deps.access_changes.save_continuously, in_test_copy=True
     )
     _schedule_collection_tasks(deps)
     # The worker of the index snapshot keeps its old name, which is a metric label.

@@ -14,8 +14,8 @@ from acme_manager.common.util.concurrency import map_concurrently, raise_on_time
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.server.services.orders.acceptance import AcceptedChain
 from acme_manager.server.services.orders.driver import ActiveOrder
-from acme_manager.server.services.orders.open_orders import OpenOrders
-from acme_manager.server.services.runtime.jobs import JobRunner
+from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _START_TIMEOUT_SECONDS = 5.0  # for a job to read storage and generate a key
 _START_POLL_SECONDS = 0.05
@@ -26,8 +26,9 @@ _CLEANUP_TIMEOUT_SECONDS = 20.0  # then the cleanup continues without the caller
 class OrderCancellation:
     """Tracks the leader's running orders, and cancels them."""
 
-    jobs: JobRunner
+    deps: NodeDeps
     open_orders: OpenOrders
+    orphaned_txt_records: OrphanedTxtRecords
     _running: dict[str, ActiveOrder] = attrs.field(factory=dict, init=False)  # by the certificate's key
 
     async def run_cancellable(
@@ -45,7 +46,7 @@ class OrderCancellation:
         finally:
             del self._running[id.key]
         order.job.set_interim_response(None)
-        await self.open_orders.deps.ring.confirm_leadership()  # a later leader may have resumed the order
+        await self.deps.ring.confirm_leadership()  # a later leader may have resumed the order
         record = self.open_orders.get_record(id)
         if record is not None and id.key not in self.open_orders.to_revoke:  # else the record is an earlier order's
             await self.open_orders.discard(record)
@@ -53,8 +54,9 @@ class OrderCancellation:
 
     async def cancel(self, id: CertificateId) -> None:
         """Cancel a certificate's running order, and wait for its cleanup. Raises Conflict, Unavailable."""
+        jobs = self.deps.jobs
         with trio.move_on_after(_START_TIMEOUT_SECONDS):
-            while self.jobs.is_running(id.key) and id.key not in self._running:  # noqa: ASYNC110 either may change
+            while jobs.is_running(id.key) and id.key not in self._running:  # noqa: ASYNC110 either may change
                 await trio.sleep(_START_POLL_SECONDS)
         order = self._running.get(id.key)
         if order is None:
@@ -84,7 +86,7 @@ class OrderCancellation:
         ]
         with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS), suppress(AcmeManagerError):
             await map_concurrently(cancel_order, orders, max_concurrency=max(1, len(orders)))
-            await self.open_orders.orphaned_txt_records.remove_records_of_credentials(name)
+            await self.orphaned_txt_records.remove_records_of_credentials(name)
 
 
 async def _cancel_and_wait(order: ActiveOrder, message: str) -> None:

@@ -196,7 +196,7 @@ class ActiveOrder:
         placed = self.record.certificate
         latest_acme_order = self.open_orders.latest_client_requests.get(placed.id.key, placed).acme_order
         has_client = placed.renewer is Renewer.CLIENT
-        return has_client and self.open_orders.acme_clients.is_client_disconnected(latest_acme_order)
+        return has_client and self.open_orders.is_client_disconnected(latest_acme_order)
 
     async def adopt_latest_csr(self) -> None:
         """Switch to an ACME client's latest CSR. A client that has given up retries with a new key."""

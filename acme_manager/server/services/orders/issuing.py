@@ -9,56 +9,34 @@ versions of the stored secret whether the certificate has already been stored (r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext
-from datetime import datetime
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import attrs
 import structlog
 import trio
-from msgspec.structs import replace
 
-from acme_manager.common.config.plugins import HOOK
 from acme_manager.common.errors import (
-    LEADER_LOG_HINT,
     AcmeManagerError,
     CertificateNotFound,
     CertificateRejected,
-    HookFailed,
     InputRejected,
-    IssuanceTimedOut,
-    OrderRejectedByHook,
     RecordTooLarge,
     StorageUnavailable,
-    Unavailable,
 )
-from acme_manager.common.plugin_runner import PluginFailed
-from acme_manager.common.ports.challenges import ChallengeSolver
-from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderSlot, PlacedOrder
-from acme_manager.domain.acme_server.client_behaviors import waits_for_minutes
+from acme_manager.common.ports.issuance import IssuanceStep, PlacedOrder
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.certificates.custody import Renewer
-from acme_manager.domain.certificates.identity import choose_uid
 from acme_manager.domain.certificates.keys import (
-    compute_effective_expiry,
     create_csr,
     find_limiting_issuer_expiry,
-    hash_pem_text,
     key_to_pem,
-    leaf_matches_csr_key,
     parse_csr,
-    parse_leaf_certificate,
-    split_chain,
 )
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
-from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.cluster import formats
-from acme_manager.domain.renewal.plan import compute_renewal_date, get_validity_period
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind
-from acme_manager.server.dns.solver import Dns01Solver
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import (
@@ -68,28 +46,24 @@ from acme_manager.server.services.audit.context import (
     get_current_origin,
 )
 from acme_manager.server.services.certificate_store.store import CertificateStore
-from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
-from acme_manager.server.services.impact.version_check import VersionChecker
-from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
-from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.orders import changes, last_resort
 from acme_manager.server.services.orders.acceptance import AcceptedChain, OrderAcceptance, log_tolerated_flaws
+from acme_manager.server.services.orders.ca_order import RECORD_DELETE_TIMEOUT_SECONDS, CaOrderRunner
 from acme_manager.server.services.orders.cancellation import OrderCancellation
-from acme_manager.server.services.orders.driver import ActiveOrder, OrderDriver
+from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.fallback import FailoverHistory, IssuerFailover
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
+from acme_manager.server.services.orders.new_version import build_stored_certificate
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecord
 from acme_manager.server.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
 from acme_manager.server.services.orders.rejected import revoke_rejected
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import InterimJobResponse, Job
 
 _log = structlog.get_logger(__name__)
 
-MAX_CONFIRMATION_AGE_SECONDS = 0.25  # a new leader needs longer to start, and the lease is checked anyway
-
-_RECORD_DELETE_TIMEOUT_SECONDS = 10.0
 _MAX_BACKGROUND_SECONDS = 14 * 86400.0  # how long an order may continue
 
 
@@ -100,18 +74,16 @@ class IssuanceService:
     deps: NodeDeps
     store: CertificateStore
     audit: CertificateAudit
-    take_over: CertificateTakeOver
     spool: CertificateSpool
-    budgets: CaRateLimitBudgets
     progress: IssuanceStepPublisher
     attempts: IssuanceAttemptLog
-    dns_status: DnsStatusRecords
     fallback: IssuerFailover
     open_orders: OpenOrders
     cancellation: OrderCancellation
     key_reuse: KeyReusePolicy
-    version_checker: VersionChecker
     acceptance: OrderAcceptance
+    ca_orders: CaOrderRunner
+    revocations: RevocationService
 
     async def issue(
         self,
@@ -331,7 +303,7 @@ class IssuanceService:
             await self.open_orders.write(record)
             return accepted
         if self.deps.issuers.is_private_ca(record.ordered.issuer):
-            await revoke_rejected(self.open_orders.revocations, record, accepted.issued.chain)
+            await revoke_rejected(self.revocations, record, accepted.issued.chain)
         return replacement
 
     async def _order_until_accepted(self, order: ActiveOrder, history: FailoverHistory) -> AcceptedChain:
@@ -339,12 +311,12 @@ class IssuanceService:
         while True:
             try:
                 await self._check_before_order(order)
-                return await self._run_order_at_ca(order)
+                return await self.ca_orders.run(order)
             except AcmeManagerError as error:
                 if isinstance(error, CertificateRejected) and error.chain:
-                    await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
+                    await revoke_rejected(self.revocations, order.record, error.chain)
                 if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
-                    self.open_orders.orphaned_txt_records.add_records_of_order(order.record)
+                    self.open_orders.queue_txt_record_removal(order.record)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             if first_failure is None:
                 first_failure = failure
@@ -376,178 +348,9 @@ class IssuanceService:
             self.acceptance.check_before_order(order.record, order.current)
         except AcmeManagerError:
             if order.record.order.url:
-                with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
+                with trio.move_on_after(RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
                     await self.open_orders.abandon(order.record)
             raise
-
-    async def _run_order_at_ca(self, order: ActiveOrder) -> AcceptedChain:
-        record = order.record
-        requested = record.certificate
-        ordered = record.ordered
-        placed = record.order
-        await self.deps.issuers.refresh_automatic_challenge(ordered)
-        solver = self.deps.issuers.solver_for(ordered)
-        if placed.url:
-            spooled_chain = self.spool.load(requested.id, placed.url)
-            if spooled_chain and leaf_matches_csr_key(spooled_chain, record.csr):
-                await solver.remove_records(placed.traces)
-                return await self._accept_spooled_chain(order, spooled_chain)
-        else:  # first, because hooks can be slow, and can refuse
-            if isinstance(solver, Dns01Solver):
-                solver.raise_if_provider_rate_limited()
-            dns_provider, _ = self.deps.issuers.resolve_challenges(ordered)
-            await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
-        async with AsyncExitStack() as slot:
-            # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
-            issuer, order_slot = await self._acquire_issuer_slot(ordered.issuer, slot)
-            if isinstance(solver, Dns01Solver):
-                solver.wait_before_validation = partial(self._wait_for_dns, order, order_slot, solver)
-                # Many ACME clients give up within a minute, so a needless wait would fail each of their orders.
-                has_client = requested.renewer is Renewer.CLIENT
-                solver.waits_only_after_miss = has_client and not waits_for_minutes(requested.acme_client)
-            order.ca = self.version_checker.find_configured_ca(ordered.issuer)
-            await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
-            state = self.deps.state
-            current = state.certificates.get(requested.id.key) if record.replaces else None
-            counted_order = state.describe_order_for_rate_limits(
-                ordered.issuer, ordered.identifiers, current, self.deps.clock.now()
-            )
-            budget = self.budgets.tracking_order(
-                requested.id.key, ordered.issuer, counted_order, resumed=bool(placed.url)
-            )
-            self.attempts.observe_solver(requested.id, ordered.issuer, solver)
-            try:
-                async with order.running_at_ca(slot):
-                    with budget as on_placed, self._record_status(ordered.issuer, issuer, solver):
-                        return await OrderDriver(issuer=issuer, solver=solver, order=order, on_placed=on_placed).issue(
-                            placed
-                        )
-            except (Unavailable, IssuanceTimedOut):
-                raise  # the order may still succeed, perhaps with the next leader: its record stays
-            except AcmeManagerError:
-                with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
-                    await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
-                raise
-
-    async def _wait_for_dns(
-        self, order: ActiveOrder, slot: OrderSlot | None, solver: Dns01Solver, seconds: float
-    ) -> None:
-        can_publish = self.deps.ring.get_data_format() >= formats.DNS_WAIT_PROGRESS
-        with self.attempts.record_dns_wait(order.record.certificate.id, seconds) if can_publish else nullcontext():
-            await order.wait_for_dns(seconds)
-        if slot is not None:
-            slot.excluded_seconds += seconds + solver.queued_seconds
-            solver.queued_seconds = 0.0  # the next batch of records queues again
-
-    @contextmanager
-    def _record_status(self, issuer_name: str, issuer: Issuer, solver: ChallengeSolver) -> Iterator[None]:
-        """Update the status of the issuer and of the DNS credentials with the outcome of the order in the block."""
-        context = self.deps.context
-        if isinstance(solver, Dns01Solver):
-            solver.on_record_result = partial(self.dns_status.record_order, context.settings.config.dns_credentials)
-
-        def record_outcome(error: AcmeManagerError | None) -> None:
-            if self.deps.issuers.is_current(issuer_name, issuer):
-                context.issuer_health.record_order(issuer_name, error)
-
-        try:
-            yield
-        except AcmeManagerError as error:
-            record_outcome(error)
-            raise
-        record_outcome(None)
-
-    async def _accept_spooled_chain(self, order: ActiveOrder, chain: str) -> AcceptedChain:
-        """Check a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
-        order.ca = self.version_checker.find_configured_ca(order.issuer)
-        try:
-            return order.accept(IssuedChain(chain, ""))
-        except CertificateRejected:
-            with trio.move_on_after(_RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
-                await self.open_orders.delete_record(order.record)
-            self.spool.remove(order.record.certificate.id)
-            raise
-
-    async def _run_pre_issuance_hooks(self, identifiers: Iterable[Identifier], issuer: str, *, dns: bool) -> None:
-        """Run all pre-issuance hooks. Raises OrderRejectedByHook at the first hook that rejects the order or fails.
-
-        Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
-        """
-        arguments = [",".join(map(str, identifiers)), issuer, "dns" if dns else "http"]
-        for plugin in self.deps.settings.common.plugins:
-            if plugin.type != HOOK:
-                continue
-            try:
-                result = await self.deps.context.plugins.run(plugin, HOOK, arguments)
-            except PluginFailed as error:
-                raise HookFailed(
-                    f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
-                    "administrator to fix the hook in common.plugins"
-                ) from error
-            if result.returncode:
-                reason = (
-                    f"the pre-issuance hook '{plugin.name}' rejected the order with exit code {result.returncode}; "
-                    f"{LEADER_LOG_HINT}"
-                )
-                raise OrderRejectedByHook(f"the certificate was not ordered: {reason}")
-
-    async def _acquire_issuer_slot(self, issuer_name: str, slot: AsyncExitStack) -> tuple[Issuer, OrderSlot | None]:
-        """Return the issuer and its slot. Raises InvalidRequest if the issuer has left the configuration meanwhile."""
-        while True:
-            issuer = self.deps.issuers.get(issuer_name)
-            order_slot = await slot.enter_async_context(issuer.acquire_order_slot())
-            if self.deps.issuers.is_current(issuer_name, issuer):
-                return issuer, order_slot
-            await slot.aclose()  # a configuration reload replaced the issuer
-
-    def build_stored_certificate(
-        self,
-        record: OrderRecord,
-        issued: IssuedChain,
-        issued_at: datetime | None = None,
-        *,
-        ca: str = "",
-        primary_ca: str = "",
-        current: StoredCertificate | None = None,
-    ) -> StoredCertificate:
-        """Return the record to store for a completed order. By default, the certificate has just been issued."""
-        requested = record.certificate
-        leaf, issuer_chain = split_chain(issued.chain)
-        cert = issued.chain if requested.bundle else leaf
-        cert_info = parse_leaf_certificate(issued.chain)
-        issued_at = issued_at or cert_info.estimate_issue_time(self.deps.clock.now())
-        expiry = compute_effective_expiry(issued.chain, issued_at)
-        certificate = replace(
-            requested,
-            encryption=cert_info.encryption,
-            serial=cert_info.serial,
-            expires=format_go_time(expiry),
-            expires_with_ca=requested.imported and expiry < cert_info.not_after,
-            fingerprint=hash_pem_text(cert),
-            leaf_sha256=cert_info.sha256,
-            updated_at=to_unix_milliseconds(issued_at),
-            issued_by=record.fallback_request.issuer if record.fallback_request else "",
-            ca=ca,
-            primary_ca=primary_ca,
-        )
-        effective_issued_at = self.deps.state.directives.compute_issue_time(
-            certificate,
-            to_unix_milliseconds(issued_at),
-            record.directive_ids,
-            record.expected,
-        )
-        replaced = current.certificate if current else self.deps.state.certificates.get(requested.key)
-        uid = choose_uid(certificate, replaced, self.deps.ring.get_data_format())
-        paused = certificate.renewer is Renewer.SERVER and replaced is not None and replaced.renewal_paused
-        certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
-        due = compute_renewal_date(certificate, self.deps.settings.common.cert_days_renewal)
-        return StoredCertificate(
-            certificate=replace(certificate, renewal_date=due),
-            cert=cert,
-            ca_issuer=issuer_chain,
-            url=issued.url,
-            private_key=record.private_key,
-        )
 
     async def _store_issued_certificate(
         self, order: ActiveOrder, accepted: AcceptedChain, change: ChangeInProgress | None
@@ -556,7 +359,7 @@ class IssuanceService:
         url = order.record.order.url
         id = record.certificate.id
         build_version = partial(
-            self.build_stored_certificate, issued=accepted.issued, ca=accepted.ca, primary_ca=accepted.primary_ca
+            build_stored_certificate, self.deps, issued=accepted.issued, ca=accepted.ca, primary_ca=accepted.primary_ca
         )
         stored = build_version(record, current=order.current)
         with acting_for(change or record.origin):

@@ -19,7 +19,7 @@ from acme_manager.common.errors import (
     InvalidRequest,
     StaleVersion,
 )
-from acme_manager.common.ports.acme_clients import AcmeClientQueries
+from acme_manager.common.ports.acme_clients import OrderingClients
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
@@ -39,6 +39,7 @@ from acme_manager.server.services.certificate_store.store import CertificateStor
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
@@ -54,7 +55,8 @@ class OpenOrders:
     revocations: RevocationService
     audit: AuditLog
     orphaned_txt_records: OrphanedTxtRecords
-    acme_clients: AcmeClientQueries
+    unrevoked: UnrevokedCertificates
+    clients: OrderingClients
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
     # Keys whose new certificate is stored, but the old one not yet revoked.
     to_revoke: set[str] = attrs.field(factory=set)
@@ -63,7 +65,7 @@ class OpenOrders:
     @property
     def pending_revocation_count(self) -> int:
         """The number of certificates that are still to be revoked, and that no CA has refused to revoke."""
-        return len(self.to_revoke) + self.revocations.unrevoked.unanswered_count
+        return len(self.to_revoke) + self.unrevoked.unanswered_count
 
     async def load(self) -> list[OrderRecord]:
         """Load the orders that an earlier leader left unfinished, and return them."""
@@ -72,7 +74,7 @@ class OpenOrders:
         self.latest_client_requests.clear()  # the clients may have sent other CSRs to other leaders since
         for record in await self.order_records.read_all():
             self.records[record.certificate.id.key] = record
-        await self.revocations.unrevoked.load()
+        await self.unrevoked.load()
         return list(self.records.values())
 
     async def write(self, record: OrderRecord) -> None:
@@ -95,6 +97,10 @@ class OpenOrders:
     def get_record(self, id: CertificateId) -> OrderRecord | None:
         """Return the record of a certificate's order, if it has one."""
         return self.records.get(id.key)
+
+    def is_client_disconnected(self, client_order_id: str) -> bool:
+        """Return whether the client that has placed an order is no longer connected to any node."""
+        return self.clients.is_client_disconnected(client_order_id)
 
     async def withdraw(self, id: CertificateId) -> None:
         """Give up an unfinished order, if there is one, so that no leader resumes it after its certificate is deleted.
@@ -138,6 +144,10 @@ class OpenOrders:
             )
             return
         await solver.remove_records(record.order.traces)
+
+    def queue_txt_record_removal(self, record: OrderRecord) -> None:
+        """Have the TXT records of an order removed in the background."""
+        self.orphaned_txt_records.add_records_of_order(record)
 
     async def try_remove_challenge_responses(self, record: OrderRecord) -> None:
         """Remove an order's challenge responses, and only log a failure."""

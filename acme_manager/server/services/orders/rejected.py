@@ -5,17 +5,11 @@ from __future__ import annotations
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.common.errors import AcmeManagerError, StorageUnavailable
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import split_chain
-from acme_manager.server.services.certificate_store.versions import (
-    CertificateVersion,
-    LoadedVersion,
-    with_certificate_details,
-)
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.revocation.revocation import RevocationService
-from acme_manager.server.services.revocation.unrevoked import REVOCATION_ERRORS
 
 _log = structlog.get_logger(__name__)
 
@@ -29,7 +23,7 @@ async def revoke_rejected(revocations: RevocationService, record: OrderRecord, c
     try:
         leaf, _ = split_chain(chain)
         certificate = replace(record.certificate, issued_by=record.ordered.issuer)
-        await _revoke_or_queue(revocations, StoredCertificate(certificate=certificate, cert=leaf))
+        await revocations.revoke_unstored(StoredCertificate(certificate=certificate, cert=leaf))
     except (AcmeManagerError, ValueError) as error:
         _log.error(
             "a wrongly issued certificate was discarded but could not be revoked, and is still valid; revoke it "
@@ -39,13 +33,3 @@ async def revoke_rejected(revocations: RevocationService, record: OrderRecord, c
             certificate=chain,
             error=str(error),
         )
-
-
-async def _revoke_or_queue(revocations: RevocationService, stored: StoredCertificate) -> None:
-    try:
-        await revocations.revoker.revoke(stored)
-    except (*REVOCATION_ERRORS, StorageUnavailable) as error:
-        now = revocations.deps.clock.now()
-        never_stored = CertificateVersion(version=0, created=now, destroyed=True)
-        version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
-        await revocations.unrevoked.queue_for_retry(version, None, error)

@@ -2,71 +2,132 @@
 
 from __future__ import annotations
 
-from acme_manager.common.ports.acme_clients import AcmeClientQueries
-from acme_manager.server.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
+import attrs
+
+from acme_manager.common.ports.acme_clients import OrderingClients
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
+from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.audit.certificates import CertificateAudit
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
-from acme_manager.server.services.limits.wiring import LimitServices
+from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.orders.acceptance import OrderAcceptance
+from acme_manager.server.services.orders.ca_order import CaOrderRunner
 from acme_manager.server.services.orders.cancellation import OrderCancellation
 from acme_manager.server.services.orders.fallback import IssuerFailover
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecordStore
-from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+_TXT_REMOVAL_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record
 
-def build_issuance_service(
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class OrderServices:
+    """The services that order certificates and store them."""
+
+    issuing: IssuanceService
+    store: CertificateStore
+    pending_csrs: PendingCsrStore
+    take_over: CertificateTakeOver
+    open_orders: OpenOrders
+    attempts: IssuanceAttemptLog
+    cancellation: OrderCancellation
+    key_reuse: KeyReusePolicy
+    version_checker: VersionChecker
+    acceptance: OrderAcceptance
+    dns_status: DnsStatusRecords
+
+
+def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
-    revocations: RevocationService,
-    limits: LimitServices,
-    progress: IssuanceStepPublisher,
-    attempts: IssuanceAttemptLog,
+    revocation: RevocationServices,
+    budgets: CaRateLimitBudgets,
+    activity: ActivityServices,
     *,
+    audit: AuditLog,
+    certificate_audit: CertificateAudit,
+    reports: HostReportRegistry,
     before_create: BeforeCreateHook,
     version_checker: VersionChecker,
-    acme_clients: AcmeClientQueries,
-) -> IssuanceService:
-    """Create the service that runs orders, with its stores."""
-    context = deps.context
-    audit = revocations.revoker.audit
+    clients: OrderingClients,
+) -> OrderServices:
+    """Create the services that run orders, with their stores."""
     storage = deps.storage
     prefix = deps.certificate_prefix
     store = CertificateStore(
         storage,
         deps.state,
         prefix,
-        revocations.attach_other_certificates,
+        revocation.actions.attach_other_certificates,
         before_create,
-        revocations.archiver.archive_before_reuse,
+        revocation.archiver.archive_before_reuse,
+    )
+    orphaned_txt_records = OrphanedTxtRecords(solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix)
+    deps.tasks.on_leader.add_periodic_worker(
+        _TXT_REMOVAL_INTERVAL_SECONDS,
+        "left TXT records",
+        orphaned_txt_records.run_once,
+        deps.solvers.record_state.leftover_wakeup,
     )
     open_orders = OpenOrders(
         deps=deps,
         store=store,
         order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
-        revocations=revocations,
-        audit=audit.log,
-        acme_clients=acme_clients,
-        orphaned_txt_records=OrphanedTxtRecords(solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix),
+        revocations=revocation.actions,
+        unrevoked=revocation.unrevoked,
+        audit=audit,
+        clients=clients,
+        orphaned_txt_records=orphaned_txt_records,
     )
-    return IssuanceService(
+    spool = CertificateSpool(deps.settings.common.rootpath_certificate)
+    dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.settings, deps.clock)
+    cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
+    key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
+    acceptance = OrderAcceptance(deps, version_checker, store)
+    ca_orders = CaOrderRunner(
+        deps=deps,
+        spool=spool,
+        budgets=budgets,
+        attempts=activity.attempts,
+        dns_status=dns_status,
+        open_orders=open_orders,
+        version_checker=version_checker,
+        clients=clients,
+    )
+    issuing = IssuanceService(
         deps=deps,
         store=store,
-        audit=audit,
+        audit=certificate_audit,
+        open_orders=open_orders,
+        cancellation=cancellation,
+        spool=spool,
+        progress=activity.progress,
+        attempts=activity.attempts,
+        fallback=IssuerFailover(deps),
+        key_reuse=key_reuse,
+        acceptance=acceptance,
+        ca_orders=ca_orders,
+        revocations=revocation.actions,
+    )
+    return OrderServices(
+        issuing=issuing,
+        store=store,
+        pending_csrs=PendingCsrStore(deps),
         take_over=CertificateTakeOver(deps.jobs),
         open_orders=open_orders,
-        cancellation=OrderCancellation(deps.jobs, open_orders),
-        spool=CertificateSpool(context.settings.common.rootpath_certificate),
-        budgets=limits.budgets,
-        progress=progress,
-        attempts=attempts,
-        dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
-        fallback=IssuerFailover(deps),
-        key_reuse=KeyReusePolicy(deps.state, version_checker.reports, revocations.versions.revoked),
+        attempts=activity.attempts,
+        cancellation=cancellation,
+        key_reuse=key_reuse,
         version_checker=version_checker,
-        acceptance=OrderAcceptance(deps, version_checker, store),
+        acceptance=acceptance,
+        dns_status=dns_status,
     )

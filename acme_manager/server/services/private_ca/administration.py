@@ -27,6 +27,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.search import list_serial_readings
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
@@ -61,8 +62,9 @@ from acme_manager.server.services.private_ca.recovered_revocations import Recove
 from acme_manager.server.services.private_ca.recovery import RestoredRevocations
 from acme_manager.server.services.private_ca.revalidation import CertificateRevalidator
 from acme_manager.server.services.private_ca.root_usage import RootUsageFinder, chains_only_to_root
-from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.readiness import HealthResults
@@ -111,6 +113,9 @@ class PrivateCaService:
     _store: CertificateStore
     _take_over: CertificateTakeOver
     _revocations: RevocationService
+    _revoker: Revoker
+    _unrevoked: UnrevokedCertificates
+    _restore_reviews: RestoreReviews
     _impact: ImpactAnalyzer
     _recovered_revocations: RecoveredRevocationHandler
     _revalidator: CertificateRevalidator
@@ -138,7 +143,7 @@ class PrivateCaService:
         tasks.on_leader.add_periodic_worker(
             _CRL_CHECK_INTERVAL_SECONDS, "private CA validation", self.revalidate, self._revalidator.check_now
         )
-        reviews = self._recovered_revocations.restore_reviews
+        reviews = self._restore_reviews
         tasks.add_subscriptions(partial(reviews.watch_reviews, self._revalidator.check_now.notify))
         tasks.add_dependency_monitor(
             _SET_UP_INTERVAL_SECONDS,
@@ -193,7 +198,7 @@ class PrivateCaService:
             await self._take_over.wait_until_loaded()
             if self._maintainer:
                 await self._maintainer.apply_changes()
-            if self._recovered_revocations.restore_reviews.get_open_review() is not None:
+            if self._restore_reviews.get_open_review() is not None:
                 await self._reconcile_engines()  # `storage restore` merges the revocations after the snapshot
                 hold_names = partial(self._recovered_revocations.hold_restored_certificates, are_all_after_backup=True)
                 for ca in dict.fromkeys(cas.values()):
@@ -336,7 +341,7 @@ class PrivateCaService:
         versions: list[LoadedVersion] = []
         for record in await self._deps.state.serials.look_up(serial).find_records():
             versions += await self._revocations.find_by_serial(serial, [record.id])
-        versions += await self._revocations.unrevoked.find_by_serial(serial)
+        versions += await self._unrevoked.find_by_serial(serial)
         cas = self._cas_by_issuer()
         for version in versions:
             if version.stored is None or cas.get(version.info.issuer) is not ca:
@@ -347,16 +352,16 @@ class PrivateCaService:
 
     async def _revoke_managed_version(self, stored: StoredCertificate) -> bool:
         """Revoke a version, and have it replaced if it is current. Return whether it was valid until now."""
-        was_valid = await self._revocations.revoker.revoke(stored)
+        was_valid = await self._revoker.revoke(stored)
         serial = normalize_serial(stored.certificate.serial)
         current = self._deps.state.certificates.get(stored.certificate.key)
         if current is not None and normalize_serial(current.serial) == serial:
             if current.key_holder is KeyHolder.HOST:
                 require_new_key(self._deps, current, "an administrator has revoked the certificate")
             self._revalidator.replace_revoked_now()
-        for copy in await self._revocations.unrevoked.find_by_serial(serial):
+        for copy in await self._unrevoked.find_by_serial(serial):
             if copy.stored is not None and copy.info.issuer == stored.certificate.actual_issuer:
-                await self._revocations.unrevoked.remove_copy(copy.stored.certificate.id, serial)
+                await self._unrevoked.remove_copy(copy.stored.certificate.id, serial)
         return was_valid
 
     async def filter_expired_serials(self, issuer: str, serials: Collection[int]) -> Collection[int]:

@@ -25,6 +25,7 @@ from acme_manager.server.services.certificate_store.versions import RevokedSeria
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
+from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_CONCURRENT_READS = 4
@@ -41,6 +42,7 @@ class RecoveredRevocationHandler:
     revoked_serials: RevokedSerials
     archive: CertificateArchive
     restore_reviews: RestoreReviews
+    unrevoked: UnrevokedCertificates
 
     async def hold_restored_certificates(self, revoked_serials: Collection[int], are_all_after_backup: bool) -> None:
         """Hold the certificates that the backup shows as valid, although the restore has kept their revocations.
@@ -77,7 +79,7 @@ class RecoveredRevocationHandler:
         await self.take_over.wait_until_loaded()
         await self.restore_reviews.wait_until_reloaded()
         revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
-        ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
+        ids = await self.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
         unknown_serials = set(revoked_at)
         async for serial in CooperativeIterator(revoked_at):
             for certificate in await self.deps.state.serials.look_up(serial).find_records():

@@ -25,7 +25,7 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.certificate_store.store import CertificateStore
-from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
@@ -57,6 +57,7 @@ class CertificateRevalidator:
     _store: CertificateStore
     _versions: CertificateVersionStore
     _reports: HostReportRegistry
+    _revoked: RevokedSerials
     _crls: CrlRevocationChecker
     check_now: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _results: dict[str, tuple[Hashable, dict[_VersionsInUse, str]]] = attrs.field(factory=dict, init=False)
@@ -175,7 +176,7 @@ class CertificateRevalidator:
                 continue  # a newer version may be from a CA that `published` lacks
             if version.info.issuer == certificate.actual_issuer:
                 defect = self._describe_chain_defects(ca, published, stored)
-                self._versions.revoked.record_chain_result(stored.certificate, is_untrusted=bool(defect))
+                self._revoked.record_chain_result(stored.certificate, is_untrusted=bool(defect))
 
     def _describe_chain_defects(
         self, ca: EnginePrivateCa, published: PublishedCaState, stored: StoredCertificate
@@ -191,7 +192,7 @@ class CertificateRevalidator:
 
     def _publish_defect(self, certificate: Certificate, defect: str) -> None:
         if self._deps.ring.get_data_format() >= formats.UNTRUSTED_SERIALS:
-            self._versions.revoked.record_chain_result(certificate, is_untrusted=bool(defect))
+            self._revoked.record_chain_result(certificate, is_untrusted=bool(defect))
         state = self._deps.state
         renewal = state.get_renewal_state(certificate)
         if renewal.defect != defect and self._is_current(certificate):
@@ -220,7 +221,7 @@ class CertificateRevalidator:
 
         If only hosts know a version, its revocation is kept until the current version expires.
         """
-        revoked = self._crls.revoked
+        revoked = self._revoked
         issuer = certificate.actual_issuer
         serials = {*list_current_and_previous_serials(certificate), *self._reports.identifiers_in_use(certificate.id)}
         for serial in serials - {normalize_serial(certificate.serial)}:

@@ -31,6 +31,7 @@ def build_renewal_services(
     deps: NodeDeps,
     certificates: CertificateService,
     store: CertificateStore,
+    revoked: RevokedSerials,
     budgets: CaRateLimitBudgets,
     read_revocation_time: RevocationTimeReader,
 ) -> RenewalServices:
@@ -43,7 +44,6 @@ def build_renewal_services(
     interval = context.flags.check_renewal_interval
     plans = RenewalPlanner(state, settings, clock)
     metrics = RenewalMetrics(context.registry)
-    revoked = RevokedSerials(deps)
     results = CrlRevocationChecker.create_result_counter(context.registry)
     crl_worker = CrlRevocationChecker(
         deps=deps, revoked=revoked, result_counter=results, read_revocation_time=read_revocation_time

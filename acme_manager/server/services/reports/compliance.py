@@ -31,12 +31,12 @@ from acme_manager.domain.limits import ca_budget as budget
 from acme_manager.domain.limits.ca_budget import RateLimitBucket
 from acme_manager.domain.renewal.plan import get_validity_period, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.segments import AuditChainVerification as ChainVerdict
 from acme_manager.server.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.server.services.catalogue.row import AUTOMATION_LEVELS, CatalogueRow, classify_automation
 from acme_manager.server.services.certificate_store.store import CertificateStore
+from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.reports.weaknesses import is_included_in_reports
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -175,9 +175,9 @@ class ComplianceReporter:
     deps: NodeDeps
     store: CertificateStore
     catalogue: CertificateCatalogue
-    activity: ActivityServices
     audit: AuditLog
     budgets: CaRateLimitBudgets
+    discovery: DiscoveryInventory
     # Keyed by the certificate's fingerprint.
     _leaves: dict[str, LeafCertificateDetails] = attrs.field(factory=dict, init=False)
 
@@ -190,7 +190,7 @@ class ComplianceReporter:
                 nursery.start_soon(self._cache_leaf_details, [row.certificate for row in rows])
                 manual_actions, all_counted = await self._count_manual_actions(now)
                 audit = await self.audit.verify_hash_chain()
-        all_discovered = await self.activity.discovery.list_visible_certificates(ALL_CERTIFICATES)
+        all_discovered = await self.discovery.list_visible_certificates(ALL_CERTIFICATES)
         cached = ((row.certificate, self._leaves.get(row.certificate.fingerprint)) for row in rows)
         parsed = [(certificate, leaf) for certificate, leaf in cached if leaf]
         discovered = [certificate.about for certificate in all_discovered if is_included_in_reports(certificate)]

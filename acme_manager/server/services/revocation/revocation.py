@@ -38,14 +38,15 @@ from acme_manager.server.services.certificate_store.archive import (
     CertificateArchive,
     compute_deletion_id,
 )
-from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import PathHistory
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import (
+    CertificateVersion,
     CertificateVersionStore,
     LoadedVersion,
     RevokedSerials,
     serials_in_use_by_acme_clients,
+    with_certificate_details,
 )
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
@@ -142,13 +143,15 @@ class RevocationService:
     revoker: Revoker
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
-    archiver: CertificateArchiver
+    archive: CertificateArchive
+    revoked: RevokedSerials
+    audit: CertificateAudit
 
     async def run_once(self) -> Mapping[str, int]:
         """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
-        self.revoker.audit.recover_confirmed_revocations()
-        self.revoker.revoked.remove_expired_entries()
-        self.revoker.audit.report_unconfirmed_revocations()
+        self.audit.recover_confirmed_revocations()
+        self.revoked.remove_expired_entries()
+        self.audit.report_unconfirmed_revocations()
         return await self.unrevoked.run_once()
 
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
@@ -172,7 +175,7 @@ class RevocationService:
         versions += sorted(unlisted, key=lambda version: (version.info.version, version.info.created), reverse=True)
         versions = [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
         history = PathHistory(id=id, in_storage=stored_versions, copies=copies, versions=versions)
-        return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archiver.archive)
+        return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archive)
 
     async def read_own_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the accessible versions of the last certificate that had an ID. Raises StorageUnavailable."""
@@ -188,6 +191,16 @@ class RevocationService:
             if matches:
                 return matches[:1]
         return await self.unrevoked.find_by_serial(serial)
+
+    async def revoke_unstored(self, stored: StoredCertificate) -> None:
+        """Revoke a certificate that was never stored, or queue its revocation if the CA fails."""
+        try:
+            await self.revoker.revoke(stored)
+        except (*REVOCATION_ERRORS, StorageUnavailable) as error:
+            now = self.deps.clock.now()
+            never_stored = CertificateVersion(version=0, created=now, destroyed=True)
+            version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
+            await self.unrevoked.queue_for_retry(version, None, error)
 
     async def revoke_replaced(
         self,
@@ -419,7 +432,7 @@ class RevocationService:
         if error is not None:
             await self.unrevoked.queue_for_retry(version, reason, error)
             await self.revoker.store_key_status(version.stored, leaked=leaked)
-            await self.archiver.archive.discard(version.stored.certificate)
+            await self.archive.discard(version.stored.certificate)
         elif version.has_copy:
             await self.unrevoked.remove_copy(id, version.info.serial)
 

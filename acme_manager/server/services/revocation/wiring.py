@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import attrs
+
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.certificate_store.archive import (
@@ -19,20 +21,50 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 
 
-def build_revocation_service(
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RevocationServices:
+    """The services that revoke certificates, and remember their earlier, deleted and revoked versions."""
+
+    actions: RevocationService
+    revoker: Revoker
+    revoked: RevokedSerials
+    unrevoked: UnrevokedCertificates
+    versions: CertificateVersionStore
+    shared_keys: SharedKeyFinder
+    archive: CertificateArchive
+    archiver: CertificateArchiver
+
+
+def build_revocation_services(
     deps: NodeDeps, progress: IssuanceStepPublisher, audit: CertificateAudit
-) -> RevocationService:
-    """Create the revocation service, and schedule the retries of failed revocations."""
+) -> RevocationServices:
+    """Create the revocation services, and schedule the retries of failed revocations."""
     revoked = RevokedSerials(deps)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
-    signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
+    shared_keys = SharedKeyFinder(deps=deps, versions=versions)
+    signer = RevocationSigner(shared_keys=shared_keys)
     archive = CertificateArchive(deps.collections)
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke, copies=deps.collections.open(REVOCATION_COPIES))
     unrevoked.register_metrics()
     revocations = RevocationService(
-        deps=deps, revoker=revoker, versions=versions, unrevoked=unrevoked, archiver=archiver
+        deps=deps,
+        revoker=revoker,
+        versions=versions,
+        unrevoked=unrevoked,
+        archive=archive,
+        revoked=revoked,
+        audit=audit,
     )
     deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
-    return revocations
+    return RevocationServices(
+        actions=revocations,
+        revoker=revoker,
+        revoked=revoked,
+        unrevoked=unrevoked,
+        versions=versions,
+        shared_keys=shared_keys,
+        archive=archive,
+        archiver=archiver,
+    )

@@ -18,6 +18,7 @@ from acme_manager.server.services.certificates.deleted_list import (
     DeletedCertificateList,
     DeletedSource,
 )
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.search.identifiers import (
     contains_any_digest,
@@ -37,9 +38,11 @@ class _DeletedSummary(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class DeletedSearch:
     """Searches the list of deleted certificates."""
 
-    def __init__(self, deps: NodeDeps, deleted: DeletedCertificateList) -> None:
+    def __init__(self, deps: NodeDeps, revocation: RevocationServices, deleted: DeletedCertificateList) -> None:
         self._certificates = deps.state.certificates
         self._deleted = deleted
+        self._archive = revocation.archive
+        self._copies = revocation.unrevoked
         self._index = StorageIndex("Deleted certificates", self._list_sources, self._summarize)
         self._certificates.add_listener(self._on_certificate_changed)
         deps.tasks.on_every_node.add_loops(self._index.run_update_loop)
@@ -81,7 +84,7 @@ class DeletedSearch:
 
     async def _summarize(self, source: DeletedSource) -> _DeletedSummary | None:
         if isinstance(source, ArchiveEntry):
-            archived = await self._deleted.archiver.archive.read(source)
+            archived = await self._archive.read(source)
             return (
                 None
                 if archived is None
@@ -89,7 +92,7 @@ class DeletedSearch:
             )
         # The content at a path can change, so VersionSearch finds its serial numbers and fingerprints.
         with suppress(InvalidRequest):  # the path is from another program
-            copies = await self._deleted.copies.list_valid_copies(source)
+            copies = await self._copies.list_valid_copies(source)
             newest = max(copies, key=lambda copy: copy.info.version, default=None)
             if newest is not None and newest.stored is not None:
                 return _build_summary(newest.stored)

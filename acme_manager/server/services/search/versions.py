@@ -21,7 +21,7 @@ from acme_manager.domain.text.search import is_unique_identifier
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificateList
-from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.search.identifiers import (
     collect_identifiers,
@@ -45,9 +45,11 @@ class VersionMatch(msgspec.Struct, frozen=True, kw_only=True):
 class VersionSearch:
     """Searches memory, then the newest record of each certificate, and only then the histories, which cost most."""
 
-    def __init__(self, deps: NodeDeps, revocations: RevocationService, deleted: DeletedCertificateList) -> None:
+    def __init__(self, deps: NodeDeps, revocation: RevocationServices, deleted: DeletedCertificateList) -> None:
         self._deps = deps
-        self._revocations = revocations
+        self._revocations = revocation.actions
+        self._versions = revocation.versions
+        self._copies = revocation.unrevoked
         self._deleted = deleted
         self._records = StorageIndex("Fingerprints", self._list_current_keys, self._summarize_newest_record)
         self._histories = StorageIndex("Earlier versions", self._list_all_keys, self._summarize_history)
@@ -173,7 +175,7 @@ class VersionSearch:
         return b""
 
     async def _read_valid_copies(self, key: str) -> Sequence[LoadedVersion]:
-        return await self._deleted.copies.list_valid_copies(CertificateId.from_key(key))
+        return await self._copies.list_valid_copies(CertificateId.from_key(key))
 
     async def _summarize_history(self, key: str) -> bytes:
         with suppress(InvalidRequest):  # no storage path can have this key
@@ -196,7 +198,7 @@ class VersionSearch:
         secret = await self._deps.storage.get(path)
         if secret.value is None or secret.value.get("fingerprint", "") != current.fingerprint:
             secret = await self._deps.storage.get_consistent(path)  # this node's storage may be behind
-        versions = self._revocations.versions
+        versions = self._versions
         try:
             newest = versions.wrap_stored_version(secret.version, stored_certificate_from_json(secret.value or {}))
             return [newest, *versions.list_other_valid_certificates(newest, current.id)]

@@ -8,8 +8,7 @@ import attrs
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.certificates.wiring import CertificateServices
+from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.search.deleted import DeletedSearch
 from acme_manager.server.services.search.fingerprints import FingerprintCache
@@ -29,12 +28,12 @@ class SearchServices:
     fingerprints: FingerprintCache
 
 
-def build_search_services(deps: NodeDeps, certificates: CertificateServices, audit: AuditLog) -> SearchServices:
+def build_search_services(deps: NodeDeps, core: CoreServices) -> SearchServices:
     """Create the search services, which register their background loops."""
     return SearchServices(
-        versions=VersionSearch(deps, certificates.deletion.revocations, certificates.deleted),
-        deleted=DeletedSearch(deps, certificates.deleted),
-        revoked=RevokedSearch(deps, audit),
+        versions=VersionSearch(deps, core.revocation, core.certificates.deleted),
+        deleted=DeletedSearch(deps, core.revocation, core.certificates.deleted),
+        revoked=RevokedSearch(deps, core.audit),
         wildcards=LazyCertificateIndex(deps.state.certificates, _list_wildcards),
         fingerprints=FingerprintCache(deps),
     )

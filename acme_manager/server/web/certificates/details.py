@@ -122,7 +122,7 @@ async def show_certificate_page() -> Response:
     queued = (
         None
         if wants_json() or find_visible_certificate(viewer, certificate_id)
-        else current_services().certificates.queued_requests.get(certificate_id)
+        else current_services().queued_requests.get(certificate_id)
     )
     if queued is not None and queued in list_visible_queued_requests(viewer):
         return await render_page(

@@ -162,7 +162,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     current_request().changes_only_memory = True
     await _dismiss_replaced_request(viewer, form, certificate_id)
     # This request replaces an earlier one.
-    await current_services().certificates.queued_requests.dismiss(certificate_id)
+    await current_services().queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
 

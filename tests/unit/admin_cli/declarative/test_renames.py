@@ -21,7 +21,7 @@ def describe(*certificates):
 
 
 async def read_key_and_serial(site, key):
-    stored = await site.services.certificate_moves.issuing.store.read(CertificateId.from_key(key))
+    stored = await site.services.certificate_moves.store.read(CertificateId.from_key(key))
     return stored.private_key, stored.certificate.serial
 
 

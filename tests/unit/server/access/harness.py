@@ -505,7 +505,7 @@ async def given_discovered_certificate(scene: Scene) -> None:
     report = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )
-    await scene.services.activity.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 

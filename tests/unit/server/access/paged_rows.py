@@ -174,7 +174,7 @@ async def add_discovered_certificate(scene: Scene, name: str) -> str:
     discovered = make_certificate(f"{name}.example", f"{name}.example", by="Another CA")
     item = DiscoveryReportItem(certificate=pem(discovered), place=f"{name}:443")
     report = DiscoveryReport(by=name, found=(item,))
-    await scene.services.activity.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     return name
 
 

@@ -133,7 +133,7 @@ async def _fill(api: Api, size: int) -> None:
         DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
         for name in map("found{}.example".format, range(size))
     )
-    await api.services.activity.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+    await api.services.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
     await _add_endpoints(api, size)
     await _add_users(api, min(size, MAX_USERS - 1))
 

@@ -124,7 +124,7 @@ async def test_limit_on_deleted_certificates_refuses_only_new_certificates(monke
     monkeypatch.setattr(deleted_counts, "MAX_DELETED_CERTIFICATES_PER_TEAM", 2)
     monkeypatch.setattr(deleted_counts, "MAX_DELETED_CERTIFICATES_QUOTA_FACTOR", 1)
     async with open_harness() as harness:
-        counter = harness.certificates.authorization.get_reached_deletion_limit.__self__
+        counter = harness.services.certificates.authorization.get_reached_deletion_limit.__self__
         await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
         for name, revoke in (("revoked", True), ("deleted", False)):
             stored = await harness.certificates.request(ALICE, certificate_params(name=name))

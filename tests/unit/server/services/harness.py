@@ -214,31 +214,22 @@ class Harness:
     issuer_health: IssuerHealthRegistry
 
 
-@asynccontextmanager
-async def open_harness(
-    storage: MemoryStorage | None = None,
+def make_memory_deps(
+    storage: MemoryStorage,
+    cluster: SingleNode,
+    clock: Clock,
+    ca: MemoryCa,
+    challenges: BuiltinHttpSolver,
     *,
-    before: Callable[[str], Awaitable[None]] | None = None,
     common: CommonConfig | None = None,
-    ca: MemoryCa | None = None,
     spool: Path | None = None,
-    load: bool = True,
-    lead: bool = True,
-    clock: Clock | None = None,
     fallback: Mapping[str, MemoryCa] | None = None,
     lookup: MemoryLookup | None = None,
-    cluster: SingleNode | None = None,
     flags: Flags | None = None,
-) -> AsyncIterator[Harness]:
-    """Run a node. `fallback` has the fallback CAs of the issuer `test`; `lookup` provides the CAA records."""
+) -> NodeDeps:
+    """Return the dependencies of a node whose adapters are all in memory."""
     fallback = fallback or {}
-    storage = storage or MemoryStorage(FixedClock())
-    cluster, clock = cluster or SingleNode(), clock or FixedClock()
-    ca, challenges, registry = (
-        ca or MemoryCa(before),
-        BuiltinHttpSolver(cluster, cluster.is_leader),
-        CollectorRegistry(),
-    )
+    registry = CollectorRegistry()
     config = IssuerConfig(
         name="test", ca_dir_url="https://ca.test/dir", http_challenge="kvring", fallback=tuple(fallback)
     )
@@ -272,7 +263,43 @@ async def open_harness(
         issuers_changed=WakeupEvent(),
         is_usable_apprise_url=_is_usable_apprise_url,
     )
-    base = make_node_deps(context, storage, cluster, state, issuers, solvers)
+    return make_node_deps(context, storage, cluster, state, issuers, solvers)
+
+
+@asynccontextmanager
+async def open_harness(
+    storage: MemoryStorage | None = None,
+    *,
+    before: Callable[[str], Awaitable[None]] | None = None,
+    common: CommonConfig | None = None,
+    ca: MemoryCa | None = None,
+    spool: Path | None = None,
+    load: bool = True,
+    lead: bool = True,
+    clock: Clock | None = None,
+    fallback: Mapping[str, MemoryCa] | None = None,
+    lookup: MemoryLookup | None = None,
+    cluster: SingleNode | None = None,
+    flags: Flags | None = None,
+) -> AsyncIterator[Harness]:
+    """Run a node. `fallback` has the fallback CAs of the issuer `test`; `lookup` provides the CAA records."""
+    storage = storage or MemoryStorage(FixedClock())
+    cluster, clock = cluster or SingleNode(), clock or FixedClock()
+    ca = ca or MemoryCa(before)
+    challenges = BuiltinHttpSolver(cluster, cluster.is_leader)
+    base = make_memory_deps(
+        storage,
+        cluster,
+        clock,
+        ca,
+        challenges,
+        common=common,
+        spool=spool,
+        fallback=fallback,
+        lookup=lookup,
+        flags=flags,
+    )
+    state, issuers, context = base.state, base.issuers, base.context
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
 
@@ -296,7 +323,7 @@ async def open_harness(
             storage=storage,
             ca=ca,
             state=state,
-            issuing=services.certificates.client_orders.issuing,
+            issuing=services.orders.issuing,
             certificates=services.certificates.actions,
             removal=services.certificates.deletion,
             operations=services.operations,
@@ -306,7 +333,7 @@ async def open_harness(
             progress=services.activity.progress,
             counters=services.activity.counters,
             rate_limits=services.limits.rate_limits,
-            registry=registry,
+            registry=context.registry,
             jobs=base.jobs,
             reconciler=made.leader.reconciler,
             leader=made.leader,

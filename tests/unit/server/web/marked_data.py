@@ -202,7 +202,7 @@ async def _plant(api: Api, things: OwnerData) -> None:
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )
-    await services.activity.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
+    await services.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
     await services.endpoints.store.save(owner, [things.endpoint])
     probed = AddressProbeReport(address=mark("address"), error=mark("greeting"))
     await services.endpoints.recorder.record(things.endpoint, EndpointProbeReport(addresses=(probed,)))

@@ -29,7 +29,6 @@ from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
@@ -38,6 +37,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.approval_requests import ApprovalRequestDue
 from acme_manager.server.services.access.approvals.pending import PendingApprovalIndex
 from acme_manager.server.services.access.approvals.store import APPROVALS, ApprovalStore
+from acme_manager.server.services.access.owner_names import collect_owner_names
 from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.users.store import UserDirectory
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
@@ -88,14 +88,7 @@ class Approvals:
 
     def get_held_names(self, owner: str, issuer: str, ignored_keys: Collection[str] = ()) -> set[str]:
         """Return the names in the owner's certificates from an issuer, or from `ALL_ISSUERS`."""
-        held = set[str]()
-        for certificate in self._deps.state.certificates.records_of_owner(owner):
-            if (
-                issuer in {ALL_ISSUERS, certificate.issuer, certificate.next_issuer}
-                and certificate.key not in ignored_keys
-            ):
-                held.update(collect_certificate_names(certificate.domain, certificate.san))
-        return held
+        return collect_owner_names(self._deps.state, owner, None if issuer == ALL_ISSUERS else issuer, ignored_keys)
 
     def require_approval(self, requested: Certificate, *, requester: Token | None = None) -> None:
         """Raise ApprovalRequired if a name of the certificate still needs approval.

@@ -20,7 +20,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.text.sanitize import clean_pasted_secret
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import Grouped
 from acme_manager.server.services.runtime.dependencies import NodeDeps

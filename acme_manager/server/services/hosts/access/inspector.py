@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.archive import CertificateArchive
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -77,6 +78,7 @@ class HostAccessInspector:
     audit: AuditLog
     csrs: PendingCsrStore
     list_other_users: Callable[[Certificate, HostReport], Awaitable[Sequence[str]]]
+    archive: CertificateArchive
 
     def list_tokens_of_host(self, report: HostReport) -> list[Token]:
         """Return the valid tokens that a host has reported with."""
@@ -149,7 +151,7 @@ class HostAccessInspector:
         serials = {normalize_serial(installed.serial) for installed in report.report.certificates}
         held = []
         for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):
-            for archived in await self.revocations.archiver.archive.find(current.id):
+            for archived in await self.archive.find(current.id):
                 deleted = archived.stored.certificate
                 is_valid = archived.expires_at is not None and archived.expires_at > self.deps.clock.now()
                 is_held = serials & archived.serials or any(access.covers(deleted) for access in bindings)

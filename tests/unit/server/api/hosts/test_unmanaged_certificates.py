@@ -26,7 +26,7 @@ async def test_host_needs_attention_from_the_expiry_until_the_certificate_is_ign
             expiry = NOW + timedelta(hours=hours)
             certificate = make_certificate(host, f"{host}.example", serial=1, ends=expiry)
             found = DiscoveryReportItem(certificate=pem(certificate), place=f"{host}:443")
-            await api.services.activity.discovery.record_submission("alice", DiscoveryReport(by=host, found=(found,)))
+            await api.services.discovery.record_submission("alice", DiscoveryReport(by=host, found=(found,)))
             unmanaged = UnmanagedCertificate(serial="01", not_after=format_rfc3339(expiry))
             api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, foreign=(unmanaged,)))
         assert await list_hosts_needing_attention(api) == []

@@ -9,7 +9,8 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationState
 from acme_manager.server.cli.data import storage as command
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, StorageVerificationState, StorageWatermark
 from acme_manager.server.services.backup.inventory import RestoredEntries
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, open_fence_store
+from acme_manager.server.services.backup.restore_record import open_fence_store
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.private_ca.declarations import REVOKED_CERTIFICATES

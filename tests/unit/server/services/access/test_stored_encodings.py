@@ -10,7 +10,7 @@ from acme_manager.server.services.access.api_keys.rotation import API_KEY_ROTATI
 from acme_manager.server.services.access.approvals.store import APPROVALS
 from acme_manager.server.services.access.offboarding.offboarded_users import OFFBOARDINGS
 from acme_manager.server.services.access.teams.store import TEAMS
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS
 from acme_manager.server.services.certificates.queued_requests import QUEUED_REQUESTS
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection

@@ -8,7 +8,7 @@ from acme_manager.common.storage import keys
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.server.services.backup import facts
 from acme_manager.server.services.backup.inventory import RestoredEntries, merge_entries
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.collections.stored import StoredCollection

@@ -18,12 +18,8 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.cluster import formats
 from acme_manager.server.cli.data import storage as storage_commands
 from acme_manager.server.services.backup.inventory import describe_token
-from acme_manager.server.services.backup.restore_record import (
-    RESTORE_REVIEWS,
-    REVIEW_KEY,
-    RestoreReview,
-    record_restore_under_running_nodes,
-)
+from acme_manager.server.services.backup.restore_record import record_restore_under_running_nodes
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.offline import OfflineCollection

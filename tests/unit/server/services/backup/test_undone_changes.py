@@ -11,7 +11,7 @@ from acme_manager.server.services.backup.inventory import (
     combine_consecutive_restores,
     read_inventory,
 )
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.server.cli.data.backup_commands import create_storage

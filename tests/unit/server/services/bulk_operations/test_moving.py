@@ -194,7 +194,7 @@ async def test_preview_warns_if_clients_do_not_trust_the_new_issuer(
     async with open_harness() as harness:
         settings = harness.base.context.settings
         settings.apply_config(settings_with(CommonConfig(), *configs).config)
-        warnings = await harness.issuing.version_checker.preview_renewals(
+        warnings = await harness.services.orders.version_checker.preview_renewals(
             [Certificate(issuer=source, domain="www.example")], settings.issuers[target], TRUST_FLAWS
         )
     assert [warning.partition(",")[0] for warning in warnings if "TLS " in warning] == expected

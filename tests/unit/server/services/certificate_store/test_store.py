@@ -69,7 +69,7 @@ def other_store(harness: Harness) -> CertificateStore:
         "certificates",
         with_others,
         harness.services.hosts.token_binder.update_bindings,
-        harness.removal.revocations.archiver.archive_before_reuse,
+        harness.services.revocation.archiver.archive_before_reuse,
     )
 
 

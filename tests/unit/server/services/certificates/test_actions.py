@@ -524,7 +524,7 @@ async def test_failed_edit_can_be_dismissed_but_a_failed_renewal_cannot() -> Non
                 await harness.certificates.update(ALICE, certificate_params(san=san))
         await harness.removal.dismiss_failed_request(EXAMPLE)
         assert [attempt["outcome"] for attempt in harness.certificates.get_attempts(EXAMPLE)] == ["issued"]
-        assert harness.removal.issuing.open_orders.get_record(EXAMPLE) is None
+        assert harness.removal.open_orders.get_record(EXAMPLE) is None
         with pytest.raises(IssuerUnavailable):
             await harness.certificates.renew_for_caller(
                 ALICE, RenewParams(issuer=EXAMPLE.issuer, domain=EXAMPLE.domain)

@@ -72,7 +72,7 @@ async def test_next_leader_leaves_the_certificate_in_exactly_one_place(action: s
             await finish_requests(harness)
             places = [await harness.certificates.get(found.id) for found in harness.certificates.list(ALL_CERTIFICATES)]
             assert len(places) + len((await read_page(harness)).rows) == 1
-            places += [archived.stored for archived in await harness.removal.revocations.archiver.archive.find(WWW)]
+            places += [archived.stored for archived in await harness.services.revocation.archiver.archive.find(WWW)]
             assert [stored.private_key for stored in places] == [issued.private_key]
             assert not dict(harness.cluster.items("pending-move/"))
         if limit.left >= 0:

@@ -148,7 +148,7 @@ async def test_write_that_needs_all_certificates_fails_if_the_term_ends_first(au
     async with create_deployment().open_follower({}) as harness, harness.jobs.open(), trio.open_nursery() as nursery:
         nursery.start_soon(take_over_for_one_second, harness)
         with pytest.raises(NotLeader):
-            await harness.certificates.take_over.wait_until_loaded()
+            await harness.services.orders.take_over.wait_until_loaded()
 
 
 async def test_bulk_changes_select_a_certificate_that_was_not_replicated(autojump_clock: object) -> None:
@@ -270,9 +270,7 @@ async def test_node_that_leads_again_uses_the_stored_csr_of_an_acme_client(autoj
     async def order_and_give_up(harness: Harness, csr: str, order: str) -> None:
         with trio.move_on_after(1):
             params = certificate_params(csr=csr)
-            await harness.services.certificates.client_orders.issue_for_client(
-                ALICE, params, account="account", order=order
-            )
+            await harness.services.client_orders.issue_for_client(ALICE, params, account="account", order=order)
 
     async with deployment.open_leader(workers=False) as harness:
         await order_and_give_up(harness, csr_for("example.com"), "first")

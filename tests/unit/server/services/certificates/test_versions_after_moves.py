@@ -28,7 +28,7 @@ class Scenario:
         assert response.status_code < 300, await response.get_data()
 
     async def record_current(self):
-        stored = await self.api.services.certificate_moves.issuing.store.read(self.id)
+        stored = await self.api.services.certificate_moves.store.read(self.id)
         self.issued.add(stored.cert)
         return stored.cert
 

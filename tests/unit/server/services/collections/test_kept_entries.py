@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from acme_manager.common.errors import OutcomeUnknown, StorageUnavailable
-from acme_manager.server.services.backup.restore_record import HELD_NAMES
+from acme_manager.server.services.backup.review_record import HELD_NAMES
 from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS, REVOKED_SERIALS
 from acme_manager.server.services.collections import kept_entries
 from acme_manager.server.services.collections.batch import write_batch

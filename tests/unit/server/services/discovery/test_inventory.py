@@ -48,7 +48,7 @@ async def seeing(
 ) -> AsyncIterator[tuple[Harness, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
     async with open_harness(storage, clock=clock, **options) as harness:
-        yield harness, harness.services.activity.discovery, clock
+        yield harness, harness.services.discovery, clock
 
 
 async def states(

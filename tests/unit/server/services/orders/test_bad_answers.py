@@ -42,7 +42,7 @@ def get_defect(harness):
 
 
 def record_leak(harness, chain):
-    harness.issuing.version_checker.revoked.record_leaked_key_hash(
+    harness.services.revocation.revoked.record_leaked_key_hash(
         WriteBatch(), hash_public_key(extract_leaf_public_key(chain))
     )
 

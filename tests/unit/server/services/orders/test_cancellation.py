@@ -63,7 +63,7 @@ async def interrupt_order(action: str, moment: float, *, is_renewal: bool) -> st
             await trio.sleep(moment)
             if action == "cancel":
                 with suppress(Conflict):
-                    await harness.certificates.cancellation.cancel(EXAMPLE)
+                    await harness.services.orders.cancellation.cancel(EXAMPLE)
                     expected_outcome = "OrderCancelled"
                     assert await harness.storage.list(ORDERS) == [], "the next leader would resume the order"
             else:
@@ -94,9 +94,9 @@ async def test_resumed_order_can_be_cancelled_unless_the_ca_has_issued(slow_step
         await trio.sleep(5)
         if slow_step == "download":
             with pytest.raises(Conflict, match="may already be issuing"):
-                await second.certificates.cancellation.cancel(EXAMPLE)
+                await second.services.orders.cancellation.cancel(EXAMPLE)
         else:
-            await second.certificates.cancellation.cancel(EXAMPLE)
+            await second.services.orders.cancellation.cancel(EXAMPLE)
     async with open_harness(first.storage, ca=first.ca) as third:
         await third.jobs.wait_until_finished(EXAMPLE.key)
         assert len(third.state.certificates) == len(first.ca.issued) == (slow_step == "download")
@@ -112,7 +112,7 @@ async def test_order_that_continues_in_the_background_can_be_cancelled(autojump_
         await trio.sleep(harness.base.context.settings.common.cert_timeout + 1)
         assert harness.jobs.is_waiting_for_ca(EXAMPLE.key)
         zone.delay = 1
-        nursery.start_soon(harness.certificates.cancellation.cancel, EXAMPLE)
+        nursery.start_soon(harness.services.orders.cancellation.cancel, EXAMPLE)
         with pytest.raises(OrderCancelled):
             await harness.certificates.wait_for_order(EXAMPLE)
         assert not zone.records

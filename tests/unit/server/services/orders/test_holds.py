@@ -150,7 +150,7 @@ async def test_fallback_is_preferred_to_a_bad_chain_and_a_bad_chain_to_a_leaked_
         first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
             async with write_batch() as batch:
-                harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
+                harness.services.revocation.revoked.record_leaked_key(batch, first)
         harness.ca.fault = "no chain"
         second.fault = fallback_fault
         assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == issuer
@@ -166,7 +166,7 @@ async def test_stuck_order_fails_over_early_only_if_it_is_urgent(autojump_clock,
         first = await harness.certificates.request(ALICE, shop_params())
         if is_leaked:
             async with write_batch() as batch:
-                harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
+                harness.services.revocation.revoked.record_leaked_key(batch, first)
         monkeypatch.setattr(harness.ca, "download_certificate", fail_download)
         with pytest.raises(OrderInProgress):
             await harness.certificates.renew_for_administrator(SHOP)
@@ -186,7 +186,7 @@ async def test_bulk_preview_names_a_compromised_key_and_a_changed_ca(autojump_cl
         harness = renewing.harness
         first = await harness.certificates.request(ALICE, shop_params(csr=csr_for("example.com", "www.example.com")))
         async with write_batch() as batch:
-            harness.issuing.version_checker.revoked.record_leaked_key(batch, first)
+            harness.services.revocation.revoked.record_leaked_key(batch, first)
         reconfigure(harness, "test", ca_dir_url=STAGING_URL)
         await trio.sleep(1)
         preview = await harness.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))

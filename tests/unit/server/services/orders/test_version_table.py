@@ -103,7 +103,7 @@ class Ways:
     def inject(self, fault):
         self.harness.ca.fault = fault
         if fault == "compromised key":
-            self.harness.issuing.version_checker.revoked.record_leaked_key_hash(
+            self.harness.services.revocation.revoked.record_leaked_key_hash(
                 WriteBatch(), hash_public_key(encode_public_key_info(LEAF_KEY))
             )
         elif fault == "name in use":
@@ -161,7 +161,7 @@ class Ways:
         self.certificates.resume_order(record)
 
     async def acme_server(self):
-        await self.services.certificates.client_orders.issue_for_client(
+        await self.services.client_orders.issue_for_client(
             ALICE,
             shop_params(csr=CSR),
             account="1",

@@ -27,7 +27,7 @@ async def request_certificate(browser, **fields):
 
 
 async def process_queue(api):
-    await api.services.certificates.queued_requests.run_once()
+    await api.services.queued_requests.run_once()
     await api.settle()
 
 
@@ -87,7 +87,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]
-        assert not api.services.certificates.queued_requests.list_all()
+        assert not api.services.queued_requests.list_all()
         by_requester = {(it["action"], it.get("status")) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202), ("certificate.issue", None)} <= by_requester
         withdrawn = await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
@@ -144,7 +144,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         page = await admin.get("approvals")
         assert error in page.id("unsuccessful").text
         await admin.submit(page.form("approval-dismiss"))
-        assert not api.services.certificates.queued_requests.list_all()
+        assert not api.services.queued_requests.list_all()
 
 
 @pytest.mark.parametrize("event", ["token revoked", "token rotated", "request withdrawn", "protecting team deleted"])
@@ -170,7 +170,7 @@ async def test_nothing_is_issued_after(event):
             assert "pending approval" not in (await shop.get("certificates")).text
         await process_queue(api)
         assert issued_names(api) == []
-        assert all(queued.error for queued in api.services.certificates.queued_requests.list_all())
+        assert all(queued.error for queued in api.services.queued_requests.list_all())
 
 
 @pytest.mark.parametrize("meanwhile", ["renewed", "edited", "recreated"])
@@ -200,9 +200,9 @@ async def test_queued_request_survives_a_restart():
     async with open_api() as api:
         await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(await administrator(api), owner="shop")
-        queued = api.services.certificates.queued_requests.list_all()
+        queued = api.services.queued_requests.list_all()
     async with open_harness(api.harness.storage) as restarted:
-        assert restarted.services.certificates.queued_requests.list_all() == queued != []
+        assert restarted.services.queued_requests.list_all() == queued != []
         assert [request.status for request in restarted.services.access.approvals.list_requests()] == ["pending"]
 
 
@@ -262,5 +262,5 @@ async def test_canceling_a_certificate_request_says_that_its_approval_request_st
         assert "Cancel certificate request" in page.id("queued").text
         canceled = await shop.follow(await shop.submit(page.form("approval-dismiss")))
         assert "Its approval requests are unchanged" in canceled.text
-        assert not api.services.certificates.queued_requests.list_all()
+        assert not api.services.queued_requests.list_all()
         assert [request.status for request in api.services.access.approvals.list_requests()] == ["pending"]

@@ -176,7 +176,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
 async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await create_sample_certificates(api)
-        witness, sightings = api.services.compliance, api.services.activity.discovery
+        witness, sightings = api.services.compliance, api.services.discovery
         gone = api.harness.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.harness.storage.list("certificates") if one.endswith("4.example"))
@@ -199,7 +199,7 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
         await create_sample_certificates(api)
         browser = await administrator(api)
         assert "None found" in (await browser.get("inventory")).id("weaknesses").text
-        await api.services.activity.discovery.record_submission(
+        await api.services.discovery.record_submission(
             "", build_report("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
         )
 

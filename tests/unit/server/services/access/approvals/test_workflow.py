@@ -288,9 +288,7 @@ async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch)
         request_id = await ask(harness)
         assert json.loads(harness.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
         assert (
-            await harness.services.certificates.queued_requests.add(
-                ALICE, None, certificate_params(domain=NAME), [request_id]
-            )
+            await harness.services.queued_requests.add(ALICE, None, certificate_params(domain=NAME), [request_id])
             is None
         )
         await approvals.approve(request_id, member_of("pay"))

@@ -122,7 +122,7 @@ class Fleet:
     async def discover(self, remaining: timedelta) -> None:
         self.partner_expires = self.clock.at + remaining
         leaf = make_certificate(PARTNER, PARTNER, serial=next(SERIALS), ends=self.partner_expires)
-        await self.api.services.activity.discovery.record_submission("bob", build_report("nmap", (leaf, "lb:443")))
+        await self.api.services.discovery.record_submission("bob", build_report("nmap", (leaf, "lb:443")))
 
     async def apply(self, event: str, rng: Random) -> None:
         site = rng.choice([site for site in self.sites if site.has_host or not event.startswith("host")])

@@ -8,7 +8,7 @@ from acme_manager.server.acme_server.accounts import PENDING_ACME_ACCOUNTS, Pend
 from acme_manager.server.acme_server.clients import ACME_CA_METADATA
 from acme_manager.server.acme_server.records import LastKnownCaMetadata
 from acme_manager.server.services.access.approvals.store import LEGACY_APPROVALS, LegacyApprovalEntry
-from acme_manager.server.services.backup.restore_record import HELD_NAMES
+from acme_manager.server.services.backup.review_record import HELD_NAMES
 from acme_manager.server.services.certificate_store import revocation_facts
 from acme_manager.server.services.certificates.identity_scan import IDENTITY_REPORTS, IdentityReport
 from acme_manager.server.services.discovery.inventory import IGNORE_RULES

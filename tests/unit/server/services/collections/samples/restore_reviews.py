@@ -1,4 +1,4 @@
-from acme_manager.server.services.backup.restore_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

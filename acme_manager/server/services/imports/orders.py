@@ -25,9 +25,11 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.issuance.manual import MANUAL_ORDER_MESSAGE, MANUAL_REVOCATION_MESSAGE
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
+from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.orders import changes
-from acme_manager.server.services.orders.issuing import IssuanceService
+from acme_manager.server.services.orders.new_version import build_stored_certificate
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec
 
 _RETRY_AFTER_SECONDS = 3600.0
@@ -40,10 +42,10 @@ class CsrStillPending(OrderInProgress):
 class ManualOrders:
     """Starts and completes the orders of imported certificates. Its async methods are called inside jobs."""
 
-    def __init__(self, issuing: IssuanceService) -> None:
-        self._issuing = issuing
-        self._deps = issuing.deps
-        self.csrs = PendingCsrStore(issuing.deps)
+    def __init__(self, deps: NodeDeps, store: CertificateStore, csrs: PendingCsrStore) -> None:
+        self._deps = deps
+        self._store = store
+        self._csrs = csrs
 
     def check_available(self) -> None:
         """Raise Conflict if this cluster can't hold imported certificates."""
@@ -73,11 +75,11 @@ class ManualOrders:
     async def _apply_request(self, requested: Certificate) -> StoredCertificate:
         """Store settings that need no new certificate. Otherwise store the caller's CSR, and raise OrderInProgress."""
         async with self._deps.jobs.record_locks.hold(requested.key):
-            current, version = await self._issuing.store.read_version(requested.id)
+            current, version = await self._store.read_version(requested.id)
             if current is not None and _is_fulfilled_by(requested, current.certificate):
                 chain = PemBundle.from_stored_certificate(current).fullchain
                 updated = self.build_edited_version(requested, chain, current, version)
-                return await self._issuing.store.write(updated, expected=version)
+                return await self._store.write(updated, expected=version)
         if requested.is_key_on_server:
             raise InvalidRequest(MANUAL_ORDER_MESSAGE, "issuer")
         is_new = await self._store_host_csr(requested, current)
@@ -90,7 +92,7 @@ class ManualOrders:
 
     async def _store_host_csr(self, requested: Certificate, current: StoredCertificate | None) -> bool:
         """Store a caller's CSR. Return False if the same request is already pending. Raises Conflict."""
-        pending = await self.csrs.get(requested.id)
+        pending = await self._csrs.get(requested.id)
         csr = parse_csr(requested.csr)
         if pending is not None:
             if changes.normalize_for_comparison(pending.certificate) == changes.normalize_for_comparison(requested):
@@ -98,7 +100,7 @@ class ManualOrders:
             if has_unique_key(pending, current) and (pending.private_key or pending.public_key != csr.public_key_info):
                 raise build_other_key_conflict(pending)
         now = to_unix_milliseconds(self._deps.clock.now())
-        await self.csrs.put(PendingCsr(certificate=requested, csr=csr_to_pem(csr.der), created_at=now))
+        await self._csrs.put(PendingCsr(certificate=requested, csr=csr_to_pem(csr.der), created_at=now))
         return True
 
     def build_new_version(
@@ -116,7 +118,7 @@ class ManualOrders:
             directive_ids=self._deps.state.directives.open_ids,
             order=PlacedOrder(""),
         )
-        return self._issuing.build_stored_certificate(record, IssuedChain(chain, ""), self._deps.clock.now())
+        return build_stored_certificate(self._deps, record, IssuedChain(chain, ""), self._deps.clock.now())
 
     def build_edited_version(
         self, requested: Certificate, chain: str, current: StoredCertificate, version: int

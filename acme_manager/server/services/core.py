@@ -1,0 +1,154 @@
+"""Builds the core: the services that order, store, renew and revoke certificates. Starts nothing.
+
+The core imports no optional feature. A feature calls the core, watches its tables, or implements one of its ports:
+those in `CorePorts`, and the source of directives (state/directives.py).
+"""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.common.ports.acme_clients import OrderingClients
+from acme_manager.server.services.access.issuance_policy import ApprovalCheck
+from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
+from acme_manager.server.services.access.restore_review import RestoreReviews
+from acme_manager.server.services.access.teams.owners import OwnerDirectory
+from acme_manager.server.services.access.tokens.service import Tokens
+from acme_manager.server.services.activity.wiring import ActivityServices, make_activity_services
+from acme_manager.server.services.audit.certificates import CertificateAudit
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.audit.wiring import make_audit_log
+from acme_manager.server.services.certificates.actions import ManualOrderBuilder
+from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
+from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.impact.holders import MonitoredEndpoints
+from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
+from acme_manager.server.services.leader.wiring import LeaderServices, make_leader_services
+from acme_manager.server.services.limits.wiring import LimitServices, build_limit_services
+from acme_manager.server.services.orders.wiring import OrderServices, build_order_services
+from acme_manager.server.services.renewal.crls import RevocationTimeReader
+from acme_manager.server.services.renewal.wiring import RenewalServices, build_renewal_services
+from acme_manager.server.services.revocation.wiring import RevocationServices, build_revocation_services
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CorePorts:
+    """What the core asks of optional features. No port has a default, so that no check is left out by mistake."""
+
+    approvals: ApprovalCheck
+    clients: OrderingClients
+    endpoints: MonitoredEndpoints  # a new version must keep the names that endpoints need
+    build_manual_order: ManualOrderBuilder
+    read_revocation_time: RevocationTimeReader
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CoreServices:
+    """The services of the main job, and the records and checks that the main job can't do without."""
+
+    certificates: CertificateServices
+    orders: OrderServices
+    renewal: RenewalServices
+    revocation: RevocationServices
+    leader: LeaderServices
+
+    activity: ActivityServices
+    audit: AuditLog
+    certificate_audit: CertificateAudit
+    host_reports: HostReportRegistry
+    host_token_binder: HostTokenBinder
+    issuer_settings: IssuerSettingsStore
+    limits: LimitServices
+    offboarded_users: OffboardedUsers
+    restore_reviews: RestoreReviews
+    tokens: Tokens
+
+
+def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> CoreServices:
+    """Create the core, and register its background tasks."""
+    activity = make_activity_services(deps)
+    deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
+    host_reports = _build_host_reports(deps)
+    audit = make_audit_log(deps, ports.clients)
+    certificate_audit = CertificateAudit(deps, audit)
+    limits = build_limit_services(deps, activity.progress)
+    offboarded_users = OffboardedUsers(deps)
+    tokens = Tokens(deps, owners, offboarded_users)
+    restore_reviews = RestoreReviews(deps, activity.fetches)
+    host_token_binder = _build_host_token_binder(deps, tokens, audit)
+
+    revocation = build_revocation_services(deps, activity.progress, certificate_audit)
+    version_checker = VersionChecker(
+        deps=deps, revoked=revocation.revoked, reports=host_reports, fetches=activity.fetches, endpoints=ports.endpoints
+    )
+    orders = build_order_services(
+        deps,
+        revocation,
+        limits.budgets,
+        activity,
+        audit=audit,
+        certificate_audit=certificate_audit,
+        reports=host_reports,
+        before_create=host_token_binder.update_bindings,
+        version_checker=version_checker,
+        clients=ports.clients,
+    )
+    certificates = build_certificate_services(
+        deps,
+        orders,
+        revocation,
+        limits,
+        audit,
+        owners=owners,
+        restore_reviews=restore_reviews,
+        reports=host_reports,
+        token_binder=host_token_binder,
+        approvals=ports.approvals,
+        build_manual_order=ports.build_manual_order,
+    )
+    renewal = build_renewal_services(
+        deps, certificates.actions, orders.store, revocation.revoked, limits.budgets, ports.read_revocation_time
+    )
+    issuer_settings = IssuerSettingsStore(deps)
+    leader = make_leader_services(
+        deps, orders, certificates, tokens, restore_reviews, issuer_settings.apply_as_new_leader
+    )
+    return CoreServices(
+        certificates=certificates,
+        orders=orders,
+        renewal=renewal,
+        revocation=revocation,
+        leader=leader,
+        activity=activity,
+        audit=audit,
+        certificate_audit=certificate_audit,
+        host_reports=host_reports,
+        host_token_binder=host_token_binder,
+        issuer_settings=issuer_settings,
+        limits=limits,
+        offboarded_users=offboarded_users,
+        restore_reviews=restore_reviews,
+        tokens=tokens,
+    )
+
+
+def _build_host_reports(deps: NodeDeps) -> HostReportRegistry:
+    """Build the registry of host reports, which also detects offline hosts."""
+    reports = HostReportRegistry(deps.ring, deps.clock, deps.collections, deps.state.serials)
+    deps.tasks.add_subscriptions(reports.subscribed)
+    deps.tasks.on_every_node.add_loops(reports.detect_offline_hosts_forever)
+    return reports
+
+
+def _build_host_token_binder(deps: NodeDeps, tokens: Tokens, audit: AuditLog) -> HostTokenBinder:
+    """Build the service that binds the tokens of hosts to their certificates."""
+    binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
+    deps.tasks.on_leader.add_periodic_worker(
+        _TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", binder.bind_legacy_tokens
+    )
+    return binder
