@@ -34,8 +34,9 @@ def test_serialized_names_match_the_snapshot(places):
 def test_each_prefix_of_the_shared_map_belongs_to_one_module(places):
     migration = {"acme_manager.server.services.collections.kept_entries"}
     owners = {line: set(modules) - migration for line, modules in places.items() if line.startswith("shared-map ")}
-    for prefix in ("disclosed/", "operation/"):  # these collections use tables of ClusterState
-        owners[f"shared-map {prefix}"].remove("acme_manager.server.services.state.state")
+    # These collections use tables of other modules.
+    owners["shared-map disclosed/"].remove("acme_manager.server.services.state.state")
+    owners["shared-map operation/"].remove("acme_manager.server.services.bulk_operations.directives")
     assert not {line: modules for line, modules in owners.items() if len(modules) > 1}, "choose an unused map prefix"
 
 
