@@ -90,7 +90,7 @@ def _access_folder(folder: Path, operation: Callable[[], T]) -> T:
 
 
 def _find_writable_path(folder: Path, state_folder: Path, *, is_sandboxed: bool) -> Path:
-    if folder.is_symlink():  # whoever can write to the share could redirect the change of the owner
+    if folder.is_symlink():  # a user with write access to the share could redirect the ownership change
         raise OSError("the folder is a symbolic link: use the link's target")
     require_mounted(folder if folder.exists() else folder.parent, state_folder)
     real_folder = folder.resolve()

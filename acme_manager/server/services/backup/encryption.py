@@ -34,7 +34,7 @@ _ENCRYPTED_FILE_HEADERS = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FI
 
 
 class BackupKeyMismatch(BackupInvalid):
-    """No private key opens the file's header. A damaged header can't be told from a wrong key."""
+    """No private key opens the file's header. A damaged header and a wrong key cause the same error."""
 
 
 def parse_recipient_key(text: str) -> Recipient:
