@@ -36,17 +36,13 @@ from acme_manager.server.http_server.requests.request import (
     get_throttling_source,
 )
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
-from acme_manager.server.services.access.invitations import Invitation
+from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 
 _MAX_SETUP_STATUSES = 10
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
 _CHECK_LOG_ADVICE = (
     "If the status does not change, check the agent's log on the host: `journalctl -u acme-manager-client`"
-)
-_UNKNOWN_HOST_ADVICE = (
-    "If you don't recognise this host, the install command was used without permission: "
-    "remove the host on the Hosts page."
 )
 
 
@@ -136,10 +132,7 @@ async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
     commands = await list_open_install_commands(viewer)
     command = next((command for command in commands if command.id == command_id), None)
     if command is None or not viewer.can_manage_tokens(command.certificate.owner):
-        raise NotFound(
-            "there is no open install command with this ID. If the command was used, and you don't know the host, "
-            "lock out the host on the Hosts page"
-        )
+        raise NotFound(f"there is no open install command with this ID. {LEAKED_INSTALL_COMMAND_ADVICE}")
     request = current_request()
     request.owner = command.certificate.owner
     request.set_audit_subject(command.certificate)
@@ -180,7 +173,7 @@ def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Tok
     """Yield the status of each host that has the certificate or is about to get it, latest first."""
     reports = current_services().hosts.reports.hosts_with_certificate(certificate.id)
     for token in waiting_tokens:
-        advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
+        advice = f"{LEAKED_INSTALL_COMMAND_ADVICE}. {_CHECK_LOG_ADVICE}"
         state = "agent installed, fetching the certificate"
         yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (

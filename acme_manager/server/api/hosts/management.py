@@ -299,7 +299,8 @@ async def redeploy_host(owner: str, name: str) -> Response:
 async def list_unreported_hosts() -> Response:
     """List the enrolled hosts that have never reported, or were removed from the list.
 
-    If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token.
+    If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token, and then replace
+    the certificate's key.
     """
     return await paginate_as_json(
         current_services().hosts.tokens_without_host.list_enrolled,

@@ -29,6 +29,11 @@ from acme_manager.domain.times import format_rfc3339
 
 INVITATION_LIFETIME = timedelta(hours=1)
 TEAM_FIELD = "team"  # of an install command that a team member has created; earlier releases did not record it
+# Not a lockout, which needs a report that the host may never send. The token goes first, because it can read a new key.
+LEAKED_INSTALL_COMMAND_ADVICE = (
+    "If an unknown host has used the install command, revoke that host's token on the Tokens page, and then replace "
+    "the certificate's key"
+)
 # The cache of invitation IDs that were not found.
 _MISSING_ID_CACHE_SECONDS = 60.0
 _MAX_CACHED_MISSING_IDS = 1000
@@ -201,7 +206,7 @@ class InvitationStore:
             if invitation.is_used:
                 raise Conflict(
                     f"the install command can't be cancelled, because it was used at {invitation.record['taken']}, "
-                    f"from {invitation.record['by']}. If you don't know that host, lock it out on the Hosts page"
+                    f"from {invitation.record['by']}. {LEAKED_INSTALL_COMMAND_ADVICE}"
                 )
             with suppress(StaleVersion):  # a host has just used the invitation, or has reported an error
                 record = self._build_used_record(invitation, by) | {"cancelled": "true"}

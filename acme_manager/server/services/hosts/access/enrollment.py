@@ -46,7 +46,7 @@ from acme_manager.server.services.access.install_commands import (
     InstallCommands,
     get_invitation_origin,
 )
-from acme_manager.server.services.access.invitations import Invitation, InvitationStore
+from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation, InvitationStore
 from acme_manager.server.services.access.tokens.installs import find_bound_certificate
 from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.server.services.audit.change import record_system_change
@@ -59,9 +59,6 @@ from acme_manager.server.services.state.state import ClusterState
 _NAMES_FIELD = "names_digest"
 _UID_FIELD = "certificate_uid"
 _ISSUER_FIELD = "certificate_issuer"
-_LEAKED_CODE_ADVICE = (
-    "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
-)
 _MAX_ERROR_CHARACTERS = 500  # of an enrollment error that a host reports
 
 
@@ -114,7 +111,7 @@ class HostEnrollment:
         except Conflict as error:
             if invitation.is_cancelled:
                 raise
-            raise Conflict(f"{error}. {_LEAKED_CODE_ADVICE}") from None
+            raise Conflict(f"{error}. {LEAKED_INSTALL_COMMAND_ADVICE}") from None
         self.commands.require_authorized_creator(invitation)
         certificate = self.state.certificates.get(key)
         if certificate is None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 import pytest
 
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
+from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -106,7 +109,6 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
         stranger = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
         assert "by '\"'\"'stranger'\"'\"'. A code works only once" in script
-        assert "If you did not use it, lock out the host" in script
         host = await enroll_machine(api, "example.com", "web-1")
 
         admin = await administrator(api)
@@ -124,6 +126,23 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
         assert [entry["detail"] for entry in await entries(api, "?action=token.revoke")] == [
             "owner: alice; purpose: host stranger"
         ]
+
+
+async def test_every_message_about_a_leaked_install_command_gives_the_same_steps() -> None:
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params())
+        (installable,) = api.services.hosts.enrollment.list_installable_certificates(ALL_CERTIFICATES, 1)
+        code, _ = await api.services.hosts.enrollment.create_enrollment_code(
+            installable, InstallCommandCreator(actor="API key")
+        )
+        await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
+
+        script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
+        assert LEAKED_INSTALL_COMMAND_ADVICE in " ".join(shlex.split(script, comments=True))
+        cancellation = await api.client.delete(f"/api/v1/enrollments/{code.host_id}", headers=ADMIN)
+        assert LEAKED_INSTALL_COMMAND_ADVICE in (await cancellation.get_json())["detail"]
+        with pytest.raises(Conflict, match=LEAKED_INSTALL_COMMAND_ADVICE):
+            await api.services.access.invitations.cancel_invitation(code.host_id, "admin")
 
 
 async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
