@@ -164,6 +164,10 @@ class Synchronizer(Generic[T]):
         """Return False if storage has all changes that this node has made to an entry."""
         return key in self._unsaved or not self.is_supported
 
+    def list_unsaved_keys(self) -> list[str]:
+        """Return the keys of the entries whose copies may be ahead of storage."""
+        return list(self._unsaved)
+
     def begin_term(self, previous: PreviousChanges) -> set[str]:
         """Take over the logged writes of earlier leaders, and return the names of their records."""
         self._compared_in_term = None

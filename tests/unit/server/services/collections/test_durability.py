@@ -1,12 +1,15 @@
 """Acknowledged changes are neither lost nor undone by failed writes, lost split markers or missed gossip."""
 
+from pathlib import Path
+
 import pytest
 import trio
 
+from acme_manager import server
 from acme_manager.common.errors import OutcomeUnknown
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.common.util.concurrency import run_in_background
-from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.collections.declaration import Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
 from tests.unit.server.services.collections.harness import FaultyStorage, Node, Note, declare_notes
@@ -34,6 +37,17 @@ async def test_fact_can_not_be_written_without_waiting(storage):
     node = await Node(FACTS, storage).lead()
     with pytest.raises(ValueError, match="not observations"):
         node.collection.put("a", Note(1))
+    async with write_batch() as finished_batch:
+        pass
+    for batch in (finished_batch, WriteBatch()):
+        with pytest.raises(RuntimeError, match="only inside"):
+            batch.put(node.collection, "a", Note(1))
+    assert not node.collection.table
+
+
+def test_no_service_bypasses_the_two_ways_to_write():
+    modules = Path(server.__file__).parent.rglob("*.py")
+    assert {module.parent.name for module in modules if b"publish_unsaved" in module.read_bytes()} == {"collections"}
 
 
 async def test_concurrent_batches_share_their_writes(storage):

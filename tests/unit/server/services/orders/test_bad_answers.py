@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.versions.model import Flaw, FlawKind, Hold, Verdict
-from acme_manager.server.services.collections.batch import WriteBatch
+from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS, NEVER_EXPIRES
 from acme_manager.server.services.orders.acceptance import build_refusal_error
 from tests.unit.server.services.harness import ALICE
 from tests.unit.server.services.orders.faulty_ca import SHOP, FaultyCa, shop_params
@@ -42,8 +42,8 @@ def get_defect(harness):
 
 
 def record_leak(harness, chain):
-    harness.services.revocation.revoked.record_leaked_key_hash(
-        WriteBatch(), hash_public_key(extract_leaf_public_key(chain))
+    harness.base.collections.open(COMPROMISED_KEYS).publish_unsaved(
+        hash_public_key(extract_leaf_public_key(chain)), NEVER_EXPIRES
     )
 
 

@@ -16,7 +16,7 @@ from acme_manager.domain.certificates.keys import encode_public_key_info, key_to
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.imports.requests import AutomationParams, ImportOptions
 from acme_manager.domain.request_bodies import RenewParams, RevocationReason
-from acme_manager.server.services.collections.batch import WriteBatch
+from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS, NEVER_EXPIRES
 from acme_manager.server.services.imports.uploads import UploadedFile
 from acme_manager.server.services.orders.changes import build_reissue_request
 from acme_manager.server.services.orders.records import OrderRecord
@@ -103,8 +103,8 @@ class Ways:
     def inject(self, fault):
         self.harness.ca.fault = fault
         if fault == "compromised key":
-            self.harness.services.revocation.revoked.record_leaked_key_hash(
-                WriteBatch(), hash_public_key(encode_public_key_info(LEAF_KEY))
+            self.harness.base.collections.open(COMPROMISED_KEYS).publish_unsaved(
+                hash_public_key(encode_public_key_info(LEAF_KEY)), NEVER_EXPIRES
             )
         elif fault == "name in use":
             installed = InstalledCertificate(name="shop", fingerprint="lost", extra_names="api.example.com")
