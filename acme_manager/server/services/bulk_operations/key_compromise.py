@@ -84,6 +84,7 @@ class KeyCompromiseActions:
         running = self._find_equivalent_running_operation(draft, certificates)
         if running:
             await before_start()
+            await self._record_leaked_imported_keys(certificates)
             return running
         if enforce_limits:
             self._check_key_replacement_limits(draft)
@@ -98,9 +99,9 @@ class KeyCompromiseActions:
                 " 'keyCompromise': choose that reason, or upgrade the other nodes"
             )
         operation = await self.operations.start_emergency(draft, before_start)
-        await self._record_leaked_imported_keys(certificates)
         for certificate in with_host_keys:
             await self._wake_agents(certificate)
+        await self._record_leaked_imported_keys(certificates)
         return operation
 
     async def revoke_certificates(

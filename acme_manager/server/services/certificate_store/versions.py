@@ -114,16 +114,27 @@ class RevokedSerials(RevocationLookup):
 
     @asynccontextmanager
     async def store_facts(self) -> AsyncIterator[WriteBatch]:
-        """Wait until storage has the facts that the block records. Raises RevocationNotStored."""
+        """Wait until storage has the block's facts, and all earlier facts of their kinds. Raises RevocationNotStored.
+
+        Earlier facts count because the caller may go on to destroy the versions that an earlier attempt has revoked.
+        """
         try:
             async with write_batch() as batch:
                 yield batch
+                for facts in batch.changed_keys:
+                    batch.include_unsaved(facts)
         except (Unavailable, Conflict) as error:
             reason = error.__cause__ or error
             raise RevocationNotStored(
                 f"the record of a revoked certificate or compromised key could not be stored: {reason}. Try again "
                 "once storage accepts the record"
             ) from error
+
+    async def wait_until_stored(self) -> None:
+        """Wait until storage has the facts whose writes have failed. Raises OutcomeUnknown."""
+        async with write_batch() as batch:
+            for facts in (self._compromised_keys, self._retired_keys, self._serials, self._client_serials):
+                batch.include_unsaved(facts)
 
     def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
         """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""

@@ -284,7 +284,11 @@ class CertificateService(CertificateReader):
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
         id = await self.prepare_request(caller, params)
-        return await self.validate_and_run(id, partial(self._build_update_work, caller, params, versions, on_changes))
+        stored = await self.validate_and_run(id, partial(self._build_update_work, caller, params, versions, on_changes))
+        # An order succeeds even if storage refuses the facts of its revocation.
+        if params.revoke and stored.certificate.key in self._orders.to_revoke:
+            await self._revocations.wait_until_facts_are_stored()
+        return stored
 
     async def begin_update(
         self,

@@ -244,9 +244,10 @@ class DeletionService:
             # The last version goes last: its revocation ends the deletion ID, which a retry needs.
             for version in {version.info.serial: version for version in versions if version.info.valid}.values():
                 if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
-                    with suppress(RevocationNotStored):  # stored with the facts of the last version
+                    with suppress(RevocationNotStored):  # must not prevent the other revocations
                         await self.revocations.revoke_versions(id, [version], reason)
             await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
+            await self.revocations.wait_until_facts_are_stored()
             await self.versions.destroy_versions(id, versions)
             return archived.stored.certificate
 

@@ -72,7 +72,7 @@ class LeakedKeyTracker:
         if self.deps.state.directives.get_revocation_reason(certificate) is not RevocationReason.keyCompromise:
             return
         key_hash = await self._find_key_hash(certificate)
-        if key_hash and self.revoked.get_key_status(key_hash) is not KeyStatus.COMPROMISED:
+        if key_hash:  # even if the key is already refused, because storage may lack that fact
             self.revoked.record_leaked_key_hash(batch, key_hash)
 
     async def _find_key_hash(self, certificate: Certificate) -> str:

@@ -192,6 +192,10 @@ class RevocationService:
                 return matches[:1]
         return await self.unrevoked.find_by_serial(serial)
 
+    async def wait_until_facts_are_stored(self) -> None:
+        """Wait until storage has the facts of all revocations so far. Raises OutcomeUnknown."""
+        await self.revoked.wait_until_stored()
+
     async def revoke_unstored(self, stored: StoredCertificate) -> None:
         """Revoke a certificate that was never stored, or queue its revocation if the CA fails."""
         try:
