@@ -24,6 +24,7 @@ from acme_manager.domain.audit.changes import describe_field_changes, describe_s
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.actions.dns import DnsTestResult, record_dns_test, retry_rejected_renewals, write_test_record
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.impact.losses import CertificateLoss
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.issuers.dns_status import DnsCredentialsStatus, DnsCredentialsTest
@@ -108,10 +109,11 @@ async def save_dns_credentials_with_audit(
     test = await _test_changed_fields(name, params) if keep_working else None
     impact, losses = await _predict_impact_of_save(name, params)
     previous, credentials = await service.save_dns_credentials(name, params)
-    await service.losses.record(losses)
-    if test is not None:
-        await _apply_passed_test(build_dns_credentials(name, credentials), test)
     current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
+    async with write_batch() as batch:
+        await service.losses.record(batch, losses)
+        if test is not None:
+            await _apply_passed_test(build_dns_credentials(name, credentials), test)
     return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
 
 

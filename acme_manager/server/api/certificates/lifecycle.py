@@ -182,8 +182,12 @@ async def update_certificate() -> Response:
     impact = None
     if previous is not None:
         names = [updated.certificate.domain, updated.certificate.san]
-        with suppress(Unavailable):  # the update has succeeded
+        try:
             impact = await report_dropped_names(current_services().impact, previous, names, caller)
+        except OutcomeUnknown:  # a crash would lose the alert about the dropped names
+            raise
+        except Unavailable:
+            pass  # the update has succeeded
     earlier_versions = await _list_valid_earlier_versions(updated.certificate)
     return await _build_write_response(
         updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true'), impact

@@ -23,7 +23,7 @@ from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
-from acme_manager.server.services.collections.batch import write_batch
+from acme_manager.server.services.collections.batch import WriteBatch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -79,7 +79,7 @@ class CertificateLosses:
         self._kind = kind
         self._records = deps.collections.open(CERTIFICATE_LOSSES)
 
-    async def record(self, losses: Mapping[str, CertificateLoss]) -> None:
+    async def record(self, batch: WriteBatch, losses: Mapping[str, CertificateLoss]) -> None:
         """Publish new losses, and remove the losses that have ended. A certificate keeps an earlier loss that lasts."""
         if self._deps.ring.get_data_format() < formats.CERTIFICATE_LOSSES:
             return
@@ -91,16 +91,12 @@ class CertificateLosses:
                 names = (*losses[key].names[: _MAX_NAMES_PER_LOSS - 1], *active[key].names)
                 kept[key] = replace(losses[key], names=tuple(dict.fromkeys(names)))
                 changed_keys.add(key)
-        with suppress(Unavailable):  # the caller still gets the impact
-            async with write_batch() as batch:
-                for key in self._read_all().keys() - kept.keys():
-                    batch.remove(self._records, f"{self._kind}/{key}")
-                for key in changed_keys:
-                    batch.put(
-                        self._records,
-                        f"{self._kind}/{key}",
-                        replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS]),
-                    )
+        with suppress(Unavailable):  # no longer the leader; the caller still gets the impact
+            for key in self._read_all().keys() - kept.keys():
+                batch.remove(self._records, f"{self._kind}/{key}")
+            for key in changed_keys:
+                loss = replace(kept[key], names=kept[key].names[:_MAX_NAMES_PER_LOSS])
+                batch.put(self._records, f"{self._kind}/{key}", loss)
 
     async def list_active(self) -> list[tuple[Certificate, CertificateLoss]]:
         """Return the losses that still apply, sorted by certificate key."""

@@ -23,6 +23,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import Candidate, Verdict
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer, describe_flaws
 from acme_manager.server.services.impact.holders import Holder
 from acme_manager.server.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
@@ -183,7 +184,7 @@ async def report_dropped_names(
     """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
 
     There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
-    if the edit only removes names that were just added.
+    if the edit only removes names that were just added. Raises OutcomeUnknown if the alert can't be stored.
     """
     verdict = _check_edit(analyzer, previous, names)
     if not verdict.lost_names:
@@ -192,7 +193,8 @@ async def report_dropped_names(
     affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
     if affects_others and not await _were_names_just_added(analyzer, previous, verdict.lost_names):
         loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
-        await CertificateLosses(analyzer.deps, LossKind.NAMES).record({previous.key: loss})
+        async with write_batch() as batch:
+            await CertificateLosses(analyzer.deps, LossKind.NAMES).record(batch, {previous.key: loss})
     return await analyzer.analyze_verdict(previous, verdict)
 
 

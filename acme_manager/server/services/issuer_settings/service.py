@@ -13,6 +13,7 @@ from acme_manager.common.config.model import DnsCredentials, IssuerConfig
 from acme_manager.common.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.common.config.stored_issuer import IssuerParams
 from acme_manager.common.errors import Conflict, NotFound
+from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.impact.losses import CertificateLosses
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.issuer_settings.change_impact import (
@@ -123,9 +124,10 @@ class IssuerSettingsService:
 
         before, _ = await self.store.update(remove_credentials)
         await self.dns_status.forget(name)
-        await self.losses.record(losses)
-        if name not in self.settings.config.dns_credentials:  # else config.yml has overridden the deleted entry
-            await self.clean_up_deleted_credentials(name)
+        async with write_batch() as batch:  # a failed write must not skip the cleanup
+            await self.losses.record(batch, losses)
+            if name not in self.settings.config.dns_credentials:  # else config.yml has overridden the deleted entry
+                await self.clean_up_deleted_credentials(name)
         return before.dns_credentials[name]
 
 

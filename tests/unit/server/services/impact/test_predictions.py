@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import random
 from datetime import datetime, timedelta
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
 
+from acme_manager.common.errors import StorageDenied
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import parse_go_time
+from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from tests.support.seeds import split_seeds
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock, token_params
@@ -233,3 +236,17 @@ async def test_harmful_update_returns_its_impact_and_raises_an_alert():
 
         narrowed = {"id": token_id, "keep_secret": True, "domains": ["other.example"]}
         assert "a" in (await fleet.send("PUT", "/token", ADMIN, narrowed))["impact"]["hosts"]
+
+
+async def test_harmful_update_is_not_acknowledged_unless_its_alert_is_stored(monkeypatch):
+    async with open_api(clock=MovableClock()) as api:
+        fleet = Fleet(api, random.Random(0))
+        await fleet.populate()
+        await fleet.install("a", "www")
+        _, headers = fleet.get_token("a")
+        losses = api.harness.base.collections.open(CERTIFICATE_LOSSES)
+        monkeypatch.setattr(losses.stored, "write", AsyncMock(side_effect=StorageDenied("permission denied")))
+        body = {"name": "www", "issuer": "test", "domain": "new.example.com", "san": ""}
+        response = await api.client.put("/api/v1/certificate", json=body, headers=headers)
+        assert response.status_code == 503
+        assert len(losses.table) == 1
