@@ -10,7 +10,7 @@ import msgspec
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.server.services.collections.catalog import list_declarations
-from acme_manager.server.services.collections.declaration import ShareRevisions, ShareValues
+from acme_manager.server.services.collections.declaration import ShareRevisions, ShareValues, Writes
 from scripts.support.markdown_pages import Rows
 
 _SHARING = {ShareValues: "Values", ShareRevisions: "Revisions", type(None): "Nothing"}
@@ -65,10 +65,15 @@ def _build_restore_table(_current_rows: Rows) -> Rows:
         kinds.add((declaration.title, declaration.retention.description, declaration.kind.on_restore))
     for title, store in load_own_stores().items():
         kinds.update((title, store.retention, kind.on_restore) for kind in store.record_kinds)
+    observations = {
+        declaration.title
+        for declaration in list_declarations()
+        if declaration.writes is Writes.PERIODIC and declaration.kind.on_restore is OnRestore.REVERT
+    }
     rows = [["Data", "Retention", "Effect of a restore"]]
     for listed_rule, effect in _RESTORE_EFFECTS.items():
         rows += sorted(
-            [title, retention[0].upper() + retention[1:], effect]
+            [title, retention[0].upper() + retention[1:], "Reverted, then updated" if title in observations else effect]
             for title, retention, rule in kinds
             if rule is listed_rule
         )

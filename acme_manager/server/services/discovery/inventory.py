@@ -1,7 +1,8 @@
 """Keeps the inventory of discovered certificates, which agents, scanners and users submit.
 
 Each observation (one certificate at one location) is an entry of the shared map. Storage holds the observations in a
-fixed number of shards, written before a request is acknowledged. Only the UI and notifications depend on this data.
+fixed number of shards. Submissions and the decisions of users are stored before they are acknowledged; what endpoint
+checks find is saved periodically. Only the UI and notifications depend on this data.
 """
 
 from __future__ import annotations
@@ -346,15 +347,15 @@ class DiscoveryInventory:
 
         await self._observations.edit_many(tuple(self._observation_keys.get(certificate_id, ())), change_entry)
 
-    def remove_host_observations(self, owner: str, host: str) -> None:
-        """As the leader, remove all observations that a host's agent has submitted."""
-        self.remove_source_observations(owner, AGENT_SOURCE_TEMPLATE.format(host))
+    async def remove_host_observations(self, owner: str, host: str) -> None:
+        """As the leader, remove all observations that a host's agent has submitted. Raises Unavailable."""
+        await self.remove_source_observations(owner, AGENT_SOURCE_TEMPLATE.format(host))
 
-    def remove_source_observations(self, owner: str, source_name: str) -> None:
-        """As the leader, remove all observations of one of an owner's sources."""
-        for key in self._observations.table.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
-            self._observations.remove(key)
-            self._observations.request_early_flush()
+    async def remove_source_observations(self, owner: str, source_name: str) -> None:
+        """As the leader, remove all observations of one of an owner's sources. Raises Unavailable."""
+        async with write_batch() as batch:
+            for key in self._observations.table.records_of_owner_by_key(build_source_key_prefix(owner, source_name)):
+                batch.remove(self._observations, key)
 
     def _get_unix_seconds(self) -> int:
         return int(self.deps.clock.now().timestamp())

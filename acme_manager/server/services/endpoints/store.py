@@ -84,13 +84,13 @@ class EndpointStore:
     async def remove(self, endpoint: MonitoredEndpoint) -> None:
         """Remove an endpoint with its results."""
         await self._registry.settings.delete(endpoint.key)
-        self._remove_results(endpoint.key)
+        await self._remove_results(endpoint.key)
 
     async def remove_orphaned_results(self) -> dict[str, int]:
         """Remove the results that an interrupted removal or a restore has left without their endpoint."""
         async for key in CooperativeIterator(tuple(self._registry.states.keys())):
             if self._registry.endpoints.get(key) is None and self._registry.settings.is_complete:
-                self._remove_results(key)
+                await self._remove_results(key)
         return {"endpoints": len(self._registry.endpoints)}
 
     def _schedule_check(self, key: str, *, is_new: bool) -> None:
@@ -103,8 +103,8 @@ class EndpointStore:
             self._registry.results.put(key, msgspec.structs.replace(state, due_at=now))
         self._check_requested.notify()
 
-    def _remove_results(self, key: str) -> None:
+    async def _remove_results(self, key: str) -> None:
         owner, _, endpoint_id = key.partition("/")
         with unavailable_as_outcome_unknown():
-            self._discovery.remove_source_observations(owner, ENDPOINT_SOURCE_TEMPLATE.format(endpoint_id))
             self._registry.results.remove(key)
+            await self._discovery.remove_source_observations(owner, ENDPOINT_SOURCE_TEMPLATE.format(endpoint_id))

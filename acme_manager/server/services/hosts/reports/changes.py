@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 import attrs
 
@@ -26,7 +26,7 @@ class HostChanges:
     """
 
     reports: HostReportRegistry
-    on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
+    on_host_removed: Callable[[str, str], Awaitable[None]]  # receives the owner and the host name
     _changed_keys: set[str] = attrs.field(factory=set, init=False)  # of reports that may not be stored yet
 
     async def accept_report(
@@ -69,7 +69,7 @@ class HostChanges:
             await self.reports.collection.delete(host.key)
         except InvalidRequest:  # a host with such a name is not in storage
             self.reports.remove_host(host.key)
-        self.on_host_removed(host.owner, host.report.host)
+        await self.on_host_removed(host.owner, host.report.host)
 
     async def _sync_host(self, key: str) -> None:
         try:

@@ -364,3 +364,24 @@ async def test_shard_of_an_earlier_release_is_read_and_edited_in_place() -> None
         await seen.assign_owner(entry.about.certificate, "bob")
     (observation,) = json.loads((await storage.get(path)).value["seen"]).values()
     assert observation["assigned_owner"] == "bob"
+
+
+@pytest.mark.parametrize("decision", ["submit", "ignore", "assign", "delete", "remove host"])
+async def test_decision_survives_a_crash_right_after_its_acknowledgement(decision: str) -> None:
+    storage = MemoryStorage(MovableClock())
+    async with seeing(storage) as (_, inventory, _):
+        await inventory.record_submission("alice", build_report("agent on web1", (LEAF, "web1:443")))
+        (entry,) = await inventory.list_visible_certificates(ALL_CERTIFICATES)
+        match decision:
+            case "ignore":
+                await inventory.ignore_certificate(entry, "a printer", "alice", int(LATER.timestamp()))
+            case "assign":
+                await inventory.assign_owner(entry.about.certificate, "bob")
+            case "delete":
+                await inventory.delete_certificate(entry.about.certificate, None)
+            case "remove host":
+                await inventory.remove_host_observations("alice", "web1")
+        acknowledged = list(await inventory.list_visible_certificates(ALL_CERTIFICATES))
+        assert (acknowledged == [entry]) is (decision == "submit")
+    async with seeing(storage) as (_, inventory, _):
+        assert list(await inventory.list_visible_certificates(ALL_CERTIFICATES)) == acknowledged

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -37,7 +38,7 @@ class Nodes:
         base = make_partial_deps(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
         reports = HostReportRegistry(base.ring, self.clock, base.collections, base.state.serials)
         self.stack.enter_context(reports.subscribed())
-        return HostChanges(reports=reports, on_host_removed=lambda *_: None)
+        return HostChanges(reports=reports, on_host_removed=AsyncMock())
 
 
 @pytest.fixture
