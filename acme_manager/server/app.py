@@ -195,8 +195,8 @@ def make_issuer_pool(
     nursery: trio.Nursery,
     *,
     get_collections: Callable[[], CollectionRegistry],
-) -> IssuerPool:
-    """Create the pool that opens the configured CAs when started, and then follows configuration changes.
+) -> tuple[IssuerPool, IssuerRegistry]:
+    """Create the pool that opens the configured CAs and follows configuration changes, and its registry.
 
     `builtin_solvers` are the methods of `http_challenge` that the nodes answer themselves. `get_collections` is
     called only after the pool has started, because the node's dependencies need the pool first.
@@ -229,18 +229,20 @@ def make_issuer_pool(
 
     methods = DnsChallengeMethods(solvers, context.settings, context.clock)
     responders = HttpSolverFactory(builtin_solvers=builtin_solvers, settings=context.settings, clock=context.clock)
-    return IssuerPool(
+    issuers = IssuerRegistry(
+        {},
+        http_solver=responders.get_solver,
+        dns_solver=methods.create_solver,
+        dns=solvers,
+    )
+    pool = IssuerPool(
         nursery,
-        IssuerRegistry(
-            {},
-            http_solver=responders.get_solver,
-            dns_solver=methods.create_solver,
-            dns=solvers,
-        ),
+        issuers,
         open_configured_issuer,
         on_replaced=context.issuer_health.forget,
         on_closed=IssuanceMetrics.for_registry(context.registry).remove_issuer_metrics,
     )
+    return pool, issuers
 
 
 _HEALTH_CHECK_INTERVAL_SECONDS = 10.0
@@ -328,7 +330,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         solvers = make_dns_solvers(context, storage, ring, state)
         http = BuiltinHttpSolver(ring, ring.is_leader)
         tls_alpn = TlsAlpnSolver(ring, ring.is_leader)
-        issuer_pool = make_issuer_pool(
+        issuer_pool, issuers = make_issuer_pool(
             context,
             storage,
             ring,
@@ -338,7 +340,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             get_collections=lambda: deps.collections,
         )
         deps: NodeDeps = make_node_deps(
-            context, PackingStorage(storage, ring.get_data_format), ring, state, issuer_pool.issuers, solvers
+            context, PackingStorage(storage, ring.get_data_format), ring, state, issuers, solvers
         )
         acme_clients = AcmeClientRegistry(deps)
         node = make_services(

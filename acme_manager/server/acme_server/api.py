@@ -138,14 +138,14 @@ def _choose_eab_key_id(token: Token, manager: Viewer | None) -> EabKeyId:
     login = manager.login
     if login is not None and login.user_id:
         person = Person(manager.purpose, has_api_key=True)
-        revision = access.users.directory.get_eab_revision(person)
+        revision = access.user_directory.get_eab_revision(person)
         if revision is None or not access.sessions.is_credential_still_valid(login):
             raise Conflict("you can't get EAB credentials, because your access has just been changed: log in again")
         return EabKeyId(token.id, person, recipient.role, revision)
     if not recipient.sso_user:
         return EabKeyId(token.id)
     if access.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-        revision = access.offboarding.users.get_revision(recipient.sso_user)
+        revision = access.offboarded_users.get_revision(recipient.sso_user)
         return EabKeyId(token.id, Person(recipient.sso_user), recipient.role, revision)
     if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
         raise Conflict(

@@ -434,6 +434,7 @@ class AcmeOrderProcessor:
         self._order_service = order_service
         self._orders = order_service.orders
         self._client_orders = order_service.services.client_orders
+        self._certificates = order_service.services.certificates.actions
         self._finished_orders = Counter(
             f"{METRIC}_acme_server_orders",
             "Number of finished orders from ACME clients, by issuer and outcome (issued or failed)",
@@ -580,7 +581,7 @@ class AcmeOrderProcessor:
         That operation reports its own errors. They are raised here only if no client is waiting for the order.
         """
         try:
-            await self._client_orders.certificates.wait_for_order(CertificateId.from_key(order.certificate))
+            await self._certificates.wait_for_order(CertificateId.from_key(order.certificate))
         except AcmeManagerError as error:
             if self._orders.has_lost_client(order.id):
                 raise

@@ -204,8 +204,8 @@ class AcmeServer:
         self.settings = services.settings
         self.tokens = services.access.tokens
         self.freshness = services.access.freshness
-        self.users = services.access.offboarding.users
-        self.invited_users = services.access.users.directory
+        self.users = services.access.offboarded_users
+        self.invited_users = services.access.user_directory
         self.master_secret = AcmeMasterSecret(storage, keys.ACME_SERVER_KEY.build_path(prefix), self.clock)
         self.accounts = clients.accounts
         self.orders = clients.orders

@@ -177,7 +177,7 @@ def build_audit_search(
 
     `token_names` has the names that the caller is shown instead of token IDs.
     """
-    visibility = AuditVisibility(current_services().audit.subjects, access, current_request().actor)
+    visibility = AuditVisibility(current_services().audit_subjects, access, current_request().actor)
     text_filter = AuditTextFilter(text=query.q, actor=query.actor, object=query.object, token_names=token_names or {})
     return AuditSearchCriteria(
         action=query.action,
@@ -199,7 +199,7 @@ async def build_audit_search_with_history(
         return criteria
     visible = build_audit_search(access, AuditFilterQuery())
     audit = current_services().audit
-    current = audit.subjects.get_certificate(query.history)
+    current = current_services().audit_subjects.get_certificate(query.history)
     uid = current.ref.uid if current is not None and access.covers(current) else ""
     return await restrict_to_history(audit, criteria, visible, query.history, uid)
 

@@ -50,7 +50,7 @@ def describe_backups() -> BackupsResponse:
     status = services.backups.status
     settings = services.settings.config.backup
     locations = status.list_locations()
-    timer = status.monitor.timer_record
+    timer = current_services().health.backup.timer_record
     times = [timer.last if timer else None, *(location.made_at for location in locations)]
     return BackupsResponse(
         schedule=status.schedule,

@@ -217,7 +217,7 @@ async def build_bulk_operation_response(operation: BulkOperation, **extra_fields
         reason=operation.reason.name if operation.reason else None,
         started_at=from_unix_milliseconds(operation.started_at),
         ended_at=from_unix_milliseconds(operation.ended_at) if operation.ended_at else None,
-        outcome=current_services().operations.drills.compute_outcome(operation) if operation.share else None,
+        outcome=current_services().drills.compute_outcome(operation) if operation.share else None,
         until=from_unix_milliseconds(operation.until) if operation.until else None,
         per_hour=progress.compute_hourly_rate(operation, now),
         estimated_end=progress.estimate_completion_time(operation, now),

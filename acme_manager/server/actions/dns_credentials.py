@@ -70,9 +70,9 @@ def list_dns_credentials() -> list[DnsCredentialsSettingsResponse]:
 
 def get_dns_credentials(name: str) -> DnsCredentialsSettingsResponse:
     """Return the settings of a set of DNS credentials. Raises NotFound."""
-    service = current_services().issuer_settings
+    issuer_settings = current_services().issuer_settings
     credentials = _find_credentials(name)
-    stored = service.store.record.dns_credentials
+    stored = issuer_settings.store.record.dns_credentials
     fields = {}
     secret_names = [*credentials.env, *credentials.env_from]
     if credentials.is_stored:
@@ -87,8 +87,8 @@ def get_dns_credentials(name: str) -> DnsCredentialsSettingsResponse:
         owners=list(credentials.owners),
         fields=fields,
         secrets_set=secret_names,
-        last_test=service.dns_status.get_last_test(name),
-        status=service.dns_status.get_status(name),
+        last_test=issuer_settings.dns_status.get_last_test(name),
+        status=issuer_settings.dns_status.get_status(name),
     )
 
 
@@ -105,13 +105,13 @@ async def save_dns_credentials_with_audit(
     With `keep_working`, raise SettingsTestFailed instead of replacing the fields with values that fail their test.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
-    service = current_services().issuer_settings
+    issuer_settings = current_services().issuer_settings
     test = await _test_changed_fields(name, params) if keep_working else None
     impact, losses = await _predict_impact_of_save(name, params)
-    previous, credentials = await service.save_dns_credentials(name, params)
+    previous, credentials = await issuer_settings.actions.save_dns_credentials(name, params)
     current_request().set_audit_detail(describe_save(_describe_change(previous, credentials), is_new=previous is None))
     async with write_batch() as batch:
-        await service.losses.record(batch, losses)
+        await issuer_settings.losses.record(batch, losses)
         if test is not None:
             await _apply_passed_test(build_dns_credentials(name, credentials), test)
     return replace(get_dns_credentials(name), impact=impact, test=test or msgspec.UNSET), previous is None
@@ -206,7 +206,7 @@ async def analyze_dns_credentials_updates(updates: Sequence[DnsCredentialsUpdate
 async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -> None:
     """Delete stored credentials, and record their settings in the audit log. Raises NotFound, Conflict."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.DNS_CREDENTIALS, name=name))
-    credentials = await current_services().issuer_settings.delete_dns_credentials(name, force=force)
+    credentials = await current_services().issuer_settings.actions.delete_dns_credentials(name, force=force)
     current_request().set_audit_detail(_describe_change(None, credentials))
 
 

@@ -159,13 +159,13 @@ async def save_issuer_with_audit(
         warnings += await list_inheritance_warnings(name, validated)
     if await _replaces_hmac_of_registered_account(name, params):
         warnings.append(_UNTESTED_HMAC_WARNING)
-    previous, issuer = await current_services().issuer_settings.save_issuer(name, params)
+    previous, issuer = await current_services().issuer_settings.actions.save_issuer(name, params)
     current_request().set_audit_detail(describe_save(_describe_change(previous, issuer), is_new=previous is None))
     if keep_working and previous and previous.hmac and (previous.kid, previous.hmac) != (issuer.kid, issuer.hmac):
         # The test may register an account, which can use up the EAB credentials. They are therefore saved first.
         result = await run_issuer_test(name)
         if not result.ok:
-            await current_services().issuer_settings.restore_issuer(name, issuer, previous)
+            await current_services().issuer_settings.actions.restore_issuer(name, issuer, previous)
             raise SettingsTestFailed(result.error)
     return replace(get_issuer_settings(name), warning=" ".join(warnings), impact=impact), previous is None
 
@@ -205,7 +205,7 @@ async def _replaces_hmac_of_registered_account(name: str, params: IssuerParams) 
 async def set_default_issuer_with_audit(name: str, *, is_default: bool) -> None:
     """Make an issuer the default, or end that, and describe the change in the audit log. Raises NotFound, Conflict."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
-    previous, current = await current_services().issuer_settings.set_default_issuer(name, is_default=is_default)
+    previous, current = await current_services().issuer_settings.actions.set_default_issuer(name, is_default=is_default)
     changes = describe_field_changes({"default issuer": previous}, {"default issuer": current})
     current_request().set_audit_detail(changes or "nothing")
 
@@ -240,7 +240,7 @@ async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ())
 async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:
     """Delete a stored issuer, and record its settings in the audit log. Raises NotFound, Conflict."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
-    issuer = await current_services().issuer_settings.delete_issuer(name, force=force)
+    issuer = await current_services().issuer_settings.actions.delete_issuer(name, force=force)
     current_request().set_audit_detail(_describe_change(None, issuer))
 
 

@@ -303,7 +303,7 @@ async def preview_storage_cleanup() -> Response:
     cleanup = current_services().cleanup
     report = CleanupReport(_MAX_CLEANUP_PREVIEW_ACTIONS)
     with trio.fail_after(_CLEANUP_PREVIEW_TIMEOUT_SECONDS):
-        await cleanup.scanner.scan_secrets(report.found)
+        await cleanup.preview(report)
     totals = {action.value: number for action, number in report.totals.items()}
     return json_response(
         build_struct_from_attributes(CleanupPreviewResponse, cleanup, report, totals=totals, actions=report.lines)

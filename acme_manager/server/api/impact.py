@@ -31,7 +31,6 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.impact.model import Impact, ImpactAction, build_missing_impact
-from acme_manager.server.services.impact.updates import analyze_certificate_update
 
 routes = Blueprint("impact", __name__, url_prefix="/api/v1")
 
@@ -215,8 +214,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
         certificate = services.certificates.actions.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
     except CertificateNotFound:
         return build_missing_impact("certificate", update.id)
-    impact = await analyze_certificate_update(
-        services.impact,
+    impact = await services.update_impact.analyze_certificate_update(
         certificate,
         viewer.read_access,
         names=update.names,

@@ -235,9 +235,9 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
     }
     if refused_token_id:
         texts["actor"] = INVALID_TOKEN_ACTOR_PREFIX + refused_token_id
-        texts["owner"] = services.audit.subjects.identify_token(refused_token_id).owner
+        texts["owner"] = services.audit_subjects.identify_token(refused_token_id).owner
     if action == REFUSED_TOKEN_ACTION:
-        texts["object_token_name"] = services.audit.subjects.identify_token(refused_token_id).name
+        texts["object_token_name"] = services.audit_subjects.identify_token(refused_token_id).name
     elif status >= HTTPStatus.BAD_REQUEST:
         texts.update(describe_refused_target(request, action, texts["owner"]))
     if action in {REFUSED_TOKEN_ACTION, DENIED_READ_ACTION}:
@@ -245,7 +245,7 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
     subject = _choose_audit_subject(request, action, status, texts.pop("target", ""))
     redact = functools.partial(redact_request_credentials, request=request, tokens=services.access.tokens)
     return services.audit.build_entry(
-        subject=request.resolve_audit_subject(subject, services.audit.subjects),
+        subject=request.resolve_audit_subject(subject, services.audit_subjects),
         redact=redact,
         status=status,
         **{name: redact(text) for name, text in texts.items()},

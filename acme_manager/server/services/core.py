@@ -17,6 +17,7 @@ from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.wiring import ActivityServices, make_activity_services
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.audit.wiring import make_audit_log
 from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
@@ -59,6 +60,7 @@ class CoreServices:
 
     activity: ActivityServices
     audit: AuditLog
+    audit_subjects: AuditSubjects
     certificate_audit: CertificateAudit
     host_reports: HostReportRegistry
     host_token_binder: HostTokenBinder
@@ -74,7 +76,8 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     activity = make_activity_services(deps)
     deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
     host_reports = _build_host_reports(deps)
-    audit = make_audit_log(deps, ports.clients)
+    audit_subjects = AuditSubjects(deps, ports.clients.get_account_token_id)
+    audit = make_audit_log(deps, audit_subjects)
     certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)
     offboarded_users = OffboardedUsers(deps)
@@ -126,6 +129,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         leader=leader,
         activity=activity,
         audit=audit,
+        audit_subjects=audit_subjects,
         certificate_audit=certificate_audit,
         host_reports=host_reports,
         host_token_binder=host_token_binder,

@@ -28,11 +28,18 @@ from acme_manager.server.services.alerts.wiring import AlertServices, make_alert
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.backup.wiring import BackupServices, build_backup_services
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.bulk_operations.directives import BulkDirectives
+from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
 from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
-from acme_manager.server.services.bulk_operations.wiring import build_bulk_operations, install_bulk_directives
+from acme_manager.server.services.bulk_operations.wiring import (
+    BulkServices,
+    build_bulk_services,
+    install_bulk_directives,
+)
 from acme_manager.server.services.catalogue.wiring import CatalogueServices, build_catalogue_services
 from acme_manager.server.services.certificates.acme_client_orders import AcmeClientOrders
 from acme_manager.server.services.certificates.cleanup import StorageCleanup
@@ -59,6 +66,7 @@ from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.wiring import (
     HostServices,
     build_host_enrollment,
@@ -68,11 +76,14 @@ from acme_manager.server.services.hosts.wiring import (
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
-from acme_manager.server.services.impact.wiring import build_impact_analyzer
+from acme_manager.server.services.impact.updates import UpdateAnalyzer
+from acme_manager.server.services.impact.wiring import ImpactServices, build_impact_services
 from acme_manager.server.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.server.services.installation_size import InstallationSize
-from acme_manager.server.services.issuer_settings.service import IssuerSettingsService
-from acme_manager.server.services.issuer_settings.wiring import build_issuer_settings_service
+from acme_manager.server.services.issuer_settings.wiring import (
+    IssuerSettingsServices,
+    build_issuer_settings_services,
+)
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability_monitor import RenewabilityMonitor
@@ -108,6 +119,7 @@ from acme_manager.server.services.search.wiring import SearchServices, build_sea
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.access_changes import AccessChangeLog
 from acme_manager.server.services.state.dirty_log import DirtyLog
+from acme_manager.server.services.state.references import ReferenceIndex
 from acme_manager.server.services.state.startup import StartupRequestGate
 from acme_manager.server.services.state.state import ClusterState
 
@@ -129,6 +141,7 @@ class Services:
     search: SearchServices
     health: HealthServices
     hosts: HostServices
+    issuer_settings: IssuerSettingsServices
     limits: LimitServices
     orders: OrderServices
     renewal: RenewalServices
@@ -137,6 +150,7 @@ class Services:
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
     audit: AuditLog
+    audit_subjects: AuditSubjects
     certificate_audit: CertificateAudit
     client_orders: AcmeClientOrders
     queued_requests: ApprovalRequestQueue
@@ -145,9 +159,11 @@ class Services:
     tlsa: TlsaMonitor
     compliance: ComplianceReporter
     operations: BulkOperations
+    drills: ReplacementDrills
     key_compromise: KeyCompromiseActions
     downloads: DownloadedCopies
     impact: ImpactAnalyzer
+    update_impact: UpdateAnalyzer
     certificate_moves: CertificateMoves
     imports: ImportServices
     metadata_changes: BulkMetadataChanges
@@ -159,15 +175,17 @@ class Services:
     private_cas: PrivateCaService
     notifier: Notifier
     receivers: ReceiverStore
+    silences: Silences
     silencer: Silencer
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
-    issuer_settings: IssuerSettingsService
     issuer_health: IssuerHealthRegistry
     startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
+    state: ClusterState
+    references: ReferenceIndex
     cluster: Cluster
     settings: Settings
     clock: Clock
@@ -183,6 +201,55 @@ class NodeParts:
     leader: LeaderServices
 
 
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class _AdministrationServices:
+    """Access control, settings, and the previews of changes."""
+
+    access: AccessServices
+    enrollment: HostEnrollment
+    host_access: HostAccessInspector
+    downloads: DownloadedCopies
+    impact: ImpactServices
+    preflight: PreflightChecker
+    moves: CertificateMoves
+    renewal_previewer: RenewalPreviewer
+    issuer_settings: IssuerSettingsServices
+    cleanup: StorageCleanup
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class _FeatureServices:
+    """The optional features."""
+
+    bulk: BulkServices
+    queued_requests: ApprovalRequestQueue
+    imports: ImportServices
+    private_cas: PrivateCaService
+    discovery: DiscoveryInventory
+    endpoints: EndpointServices
+    tlsa: TlsaMonitor
+    client_orders: AcmeClientOrders
+    search: SearchServices
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class _MonitoringServices:
+    """Status, backups, alerts and reports, which cover both the core and the features."""
+
+    catalogue: CatalogueServices
+    health: HealthServices
+    hosts: HostServices
+    backups: BackupServices
+    alerts: AlertServices
+    compliance: ComplianceReporter
+    notifier: Notifier
+    receivers: ReceiverStore
+    silences: Silences
+    silencer: Silencer
+    dismissed_steps: DismissedChecklistSteps
+    installation_size: InstallationSize
+
+
 def make_node_deps(
     context: NodeContext,
     storage: Storage,
@@ -193,7 +260,7 @@ def make_node_deps(
 ) -> NodeDeps:
     """Create the dependencies that all services share. Starts nothing."""
     runs = WorkerRunTracker(ring, context.clock, context.registry)
-    tasks = BackgroundTasks(runs, DependencyHealthTracker(context.registry), state.loaded)
+    tasks = BackgroundTasks(runs, DependencyHealthTracker(context.registry), state.loaded, ring.is_leader)
     tasks.add_subscriptions(state.subscribed)
     # The index snapshot is only correct if every write of a certificate goes through the dirty log first.
     prefix = context.settings.vault.certificate_prefix
@@ -239,19 +306,17 @@ def make_services(
     storage_denial: LatestDenial = lambda: None,
 ) -> NodeParts:
     """Create everything between the adapters and the API. Starts nothing."""
-    context = deps.context
-
     # The parts of features that implement the core's ports
     directives = install_bulk_directives(deps)
     endpoints = EndpointRegistry(deps)
-    owners = OwnerDirectory(deps.state, context.settings, endpoints.endpoints)
+    owners = OwnerDirectory(deps.state, deps.settings, endpoints.endpoints)
     teams = TeamStore(deps, owners)
     approvals = Approvals(deps, teams)
 
     def build_manual_order(
         requested: Certificate, revoke: RevocationReason | None
     ) -> CertificateJobSpec[StoredCertificate]:
-        return imports.orders.build_work(requested, revoke)  # `imports` needs the core
+        return features.imports.orders.build_work(requested, revoke)  # imports need the core
 
     ports = CorePorts(
         approvals=approvals,
@@ -261,21 +326,46 @@ def make_services(
         read_revocation_time=PrivateCaRecords(deps.collections).read_revocation_time,
     )
 
-    # The core
     core = build_core(deps, owners, ports)
-    activity = core.activity
-    audit = core.audit
-    certificates = core.certificates
-    orders = core.orders
+    administration = _build_administration(deps, core, owners, teams, approvals, acme_clients, endpoints)
 
-    # Administration, and previews of changes
+    private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
+    discovery = build_discovery_inventory(deps)
+    features = _FeatureServices(
+        bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),
+        queued_requests=_build_approval_queue(deps, core, administration.access),
+        imports=build_import_services(deps, core, administration.impact.analyzer),
+        private_cas=private_cas,
+        discovery=discovery,
+        endpoints=build_endpoint_services(deps, endpoints, discovery, private_cas, core.orders.store),
+        tlsa=make_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
+        client_orders=_build_client_orders(deps, core),
+        search=build_search_services(deps, core),
+    )
+
+    monitoring = _build_monitoring(
+        deps, core, administration, features, directives, endpoints, acme_clients, storage_health, storage_denial
+    )
+    services = _collect_services(deps, core, administration, features, monitoring, challenges, acme_clients)
+    return NodeParts(services=services, leader=core.leader)
+
+
+def _build_administration(
+    deps: NodeDeps,
+    core: CoreServices,
+    owners: OwnerDirectory,
+    teams: TeamStore,
+    approvals: Approvals,
+    acme_clients: AcmeClientAdministration,
+    endpoints: EndpointRegistry,
+) -> _AdministrationServices:
     async def analyze_revocations(tokens: Sequence[Token]) -> Sequence[Impact]:
-        return await impact.analyze_tokens(tokens, ImpactAction.REVOKE)  # `impact` needs the access services
+        return await impact.analyzer.analyze_tokens(tokens, ImpactAction.REVOKE)  # `impact` needs the access services
 
     access = build_access_services(
         deps,
-        audit,
-        activity,
+        core.audit,
+        core.activity,
         core.revocation,
         owners=owners,
         teams=teams,
@@ -287,146 +377,197 @@ def make_services(
         analyze_revocations=analyze_revocations,
     )
     enrollment = build_host_enrollment(deps, access)
-    downloads = DownloadedCopies(deps, activity.fetches, core.host_reports)
+    downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
     impact, host_access = _build_impact_analysis(deps, core, enrollment, downloads, acme_clients, endpoints)
-    preflight = build_preflight_checker(deps, activity.attempts, core.limits, certificates.authorization)
+    preflight = build_preflight_checker(deps, core.activity.attempts, core.limits, core.certificates.authorization)
     moves = _build_certificate_moves(deps, core, owners)
-    schedule_interrupted_requests(deps, orders, certificates, moves, access)
+    schedule_interrupted_requests(deps, core.orders, core.certificates, moves, access)
 
-    # Optional features
-    operations = build_bulk_operations(deps, directives, core, impact)
-    queued_requests = _build_approval_queue(deps, core, access)
-    imports = build_import_services(deps, core, impact)
-    private_cas = build_private_ca_service(deps, core, impact)
-    discovery = build_discovery_inventory(deps)
-    endpoint_services = build_endpoint_services(deps, endpoints, discovery, private_cas, orders.store)
-    tlsa = make_tlsa_monitor(deps, core.host_reports, orders.store, orders.key_reuse)
-    client_orders = _build_client_orders(deps, core)
+    renewal_previewer = RenewalPreviewer(
+        certificates=core.certificates.actions,
+        acceptance=core.orders.acceptance,
+        analyzer=impact.analyzer,
+        preflight=preflight,
+        settings=deps.settings,
+        dns_status=core.orders.dns_status,
+    )
+    issuer_settings = build_issuer_settings_services(
+        deps,
+        core.issuer_settings,
+        impact.analyzer,
+        core.orders.version_checker,
+        core.revocation.versions,
+        core.orders.cancellation.clean_up_deleted_credentials,
+    )
+    cleanup = build_storage_cleanup(deps, core.revocation.revoker, impact.analyzer, core.audit)
+    return _AdministrationServices(
+        access=access,
+        enrollment=enrollment,
+        host_access=host_access,
+        downloads=downloads,
+        impact=impact,
+        preflight=preflight,
+        moves=moves,
+        renewal_previewer=renewal_previewer,
+        issuer_settings=issuer_settings,
+        cleanup=cleanup,
+    )
 
-    # Status, backups and alerts, which cover both the core and the features
-    host_indexes = build_host_indexes(deps, core.host_reports, core.renewal.plans)
-    catalogue = build_catalogue_services(deps, core, discovery, host_indexes, downloads)
+
+def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
+    deps: NodeDeps,
+    core: CoreServices,
+    administration: _AdministrationServices,
+    features: _FeatureServices,
+    directives: BulkDirectives,
+    endpoints: EndpointRegistry,
+    acme_clients: AcmeClientQueries,
+    storage_health: HealthCheck,
+    storage_denial: LatestDenial,
+) -> _MonitoringServices:
+    evaluator = HostEvaluator(state=deps.state, reports=core.host_reports, plans=core.renewal.plans, clock=deps.clock)
+    host_indexes = build_host_indexes(deps, core.host_reports, evaluator)
+    catalogue = build_catalogue_services(deps, core, features.discovery, host_indexes, administration.downloads)
     health = make_health_services(
-        deps, orders.store, activity, storage_health, storage_denial, core.leader.rollbacks.health_results
+        deps, core.orders.store, core.activity, storage_health, storage_denial, core.leader.rollbacks.health_results
     )
     hosts = build_host_services(
         deps,
         core,
-        access,
-        inspector=host_access,
-        enrollment=enrollment,
-        discovery=discovery,
+        administration.access,
+        inspector=administration.host_access,
+        enrollment=administration.enrollment,
+        discovery=features.discovery,
+        evaluator=evaluator,
         indexes=host_indexes,
         discovered_expiry=catalogue.discovered_expiry,
         isolation=health.isolation,
     )
     dismissed_steps = DismissedChecklistSteps(deps)
-    backups = build_backup_services(deps, health.backup, dismissed_steps, audit)
-    alerting = make_alert_services(
+    backups = build_backup_services(deps, health.backup, dismissed_steps, core.audit)
+    alerts = make_alert_services(
         deps,
         health,
         core,
         catalogue,
         hosts.catalogue,
-        access,
-        discovery,
-        tlsa,
+        administration.access,
+        features.discovery,
+        features.tlsa,
         endpoints,
         acme_clients,
-        impact,
+        administration.impact,
+        administration.downloads,
         backups.status,
         directives,
     )
+    compliance = ComplianceReporter(
+        deps=deps,
+        store=core.orders.store,
+        catalogue=catalogue.certificates,
+        discovery=features.discovery,
+        audit=core.audit,
+        budgets=core.limits.budgets,
+    )
     receivers = ReceiverStore(deps)
-    silencer = Silencer(store=Silences(deps), audit=audit)
-
-    services = Services(
-        access=access,
-        activity=activity,
-        alerts=alerting,
-        backups=backups,
+    silences = Silences(deps)
+    silencer = Silencer(store=silences, audit=core.audit)
+    notifier = make_notifier_and_dispatcher(deps, alerts, core.renewal.plans, core.audit, receivers, silencer)
+    installation_size = InstallationSize(deps)
+    deps.tasks.on_leader.add_loops(installation_size.record_forever)
+    return _MonitoringServices(
         catalogue=catalogue,
-        certificates=certificates,
-        search=build_search_services(deps, core),
-        endpoints=endpoint_services,
         health=health,
         hosts=hosts,
+        backups=backups,
+        alerts=alerts,
+        compliance=compliance,
+        notifier=notifier,
+        receivers=receivers,
+        silences=silences,
+        silencer=silencer,
+        dismissed_steps=dismissed_steps,
+        installation_size=installation_size,
+    )
+
+
+def _collect_services(
+    deps: NodeDeps,
+    core: CoreServices,
+    administration: _AdministrationServices,
+    features: _FeatureServices,
+    monitoring: _MonitoringServices,
+    challenges: BuiltinHttpSolver,
+    acme_clients: AcmeClientQueries,
+) -> Services:
+    context = deps.context
+    return Services(
+        access=administration.access,
+        activity=core.activity,
+        alerts=monitoring.alerts,
+        backups=monitoring.backups,
+        catalogue=monitoring.catalogue,
+        certificates=core.certificates,
+        search=features.search,
+        endpoints=features.endpoints,
+        health=monitoring.health,
+        hosts=monitoring.hosts,
         limits=core.limits,
-        orders=orders,
+        orders=core.orders,
         renewal=core.renewal,
         revocation=core.revocation,
         acme_clients=acme_clients,
-        audit=audit,
+        audit=core.audit,
+        audit_subjects=core.audit_subjects,
         certificate_audit=core.certificate_audit,
-        client_orders=client_orders,
-        queued_requests=queued_requests,
-        discovery=discovery,
+        client_orders=features.client_orders,
+        queued_requests=features.queued_requests,
+        discovery=features.discovery,
         make_declaration_checker=partial(
-            DeclarationChecker, deps, access, certificates, moves, core.limits.rate_limits
+            DeclarationChecker,
+            deps,
+            administration.access,
+            core.certificates,
+            administration.moves,
+            core.limits.rate_limits,
         ),
-        tlsa=tlsa,
-        compliance=ComplianceReporter(
-            deps=deps,
-            store=orders.store,
-            catalogue=catalogue.certificates,
-            discovery=discovery,
-            audit=audit,
-            budgets=core.limits.budgets,
-        ),
-        operations=operations,
-        key_compromise=KeyCompromiseActions(
-            deps=deps,
-            directives=directives,
-            operations=operations,
-            certificates=certificates.actions,
-            leaked_keys=certificates.leaked_keys,
-        ),
-        downloads=downloads,
-        impact=impact,
-        certificate_moves=moves,
-        imports=imports,
-        metadata_changes=BulkMetadataChanges(
-            operations=operations, certificates=certificates.actions, moves=moves, impact=impact
-        ),
-        cleanup=build_storage_cleanup(deps, core.revocation.revoker, impact, audit),
-        dismissed_checklist_steps=dismissed_steps,
-        installation_size=InstallationSize(deps),
-        preflight=preflight,
-        renewal_previewer=RenewalPreviewer(
-            certificates=certificates.actions,
-            acceptance=orders.acceptance,
-            analyzer=impact,
-            preflight=preflight,
-            settings=context.settings,
-            dns_status=orders.dns_status,
-        ),
-        private_cas=private_cas,
-        notifier=make_notifier_and_dispatcher(deps, alerting.collector, core.renewal.plans, audit, receivers, silencer),
-        receivers=receivers,
-        silencer=silencer,
+        tlsa=features.tlsa,
+        compliance=monitoring.compliance,
+        operations=features.bulk.operations,
+        drills=features.bulk.drills,
+        key_compromise=features.bulk.key_compromise,
+        downloads=administration.downloads,
+        impact=administration.impact.analyzer,
+        update_impact=administration.impact.updates,
+        certificate_moves=administration.moves,
+        imports=features.imports,
+        metadata_changes=features.bulk.metadata_changes,
+        cleanup=administration.cleanup,
+        dismissed_checklist_steps=monitoring.dismissed_steps,
+        installation_size=monitoring.installation_size,
+        preflight=administration.preflight,
+        renewal_previewer=administration.renewal_previewer,
+        private_cas=features.private_cas,
+        notifier=monitoring.notifier,
+        receivers=monitoring.receivers,
+        silences=monitoring.silences,
+        silencer=monitoring.silencer,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
-        issuer_settings=build_issuer_settings_service(
-            deps,
-            core.issuer_settings,
-            impact,
-            orders.version_checker,
-            core.revocation.versions,
-            orders.cancellation.clean_up_deleted_credentials,
-        ),
+        issuer_settings=administration.issuer_settings,
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),
         resync=core.leader.reconciler.resync,
+        state=deps.state,
+        references=deps.references,
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,
         registry=context.registry,
         instance_id=deps.ring.name,
     )
-    deps.tasks.on_leader.add_loops(services.installation_size.record_forever)
-    return NodeParts(services=services, leader=core.leader)
 
 
 def _build_impact_analysis(
@@ -436,11 +577,11 @@ def _build_impact_analysis(
     downloads: DownloadedCopies,
     acme_clients: AcmeClientQueries,
     endpoints: EndpointRegistry,
-) -> tuple[ImpactAnalyzer, HostAccessInspector]:
+) -> tuple[ImpactServices, HostAccessInspector]:
     """Create the analyzer and the inspector, which need each other."""
 
     async def list_other_users(certificate: Certificate, host: HostReport) -> Sequence[str]:
-        return await impact.list_other_users(certificate, host)
+        return await impact.analyzer.list_other_users(certificate, host)
 
     host_access = HostAccessInspector(
         list_other_users=list_other_users,
@@ -459,7 +600,7 @@ def _build_impact_analysis(
         shared_keys=core.revocation.shared_keys,
         archive=core.revocation.archive,
     )
-    impact = build_impact_analyzer(
+    impact = build_impact_services(
         deps,
         downloads,
         host_access,

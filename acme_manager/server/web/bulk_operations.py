@@ -243,7 +243,7 @@ async def show_bulk_operations_page() -> Response:
     rows = [(bulk_operation, await service.get_progress(bulk_operation)) for bulk_operation in bulk_operations]
     data = [await build_bulk_operation_response(bulk_operation) for bulk_operation in bulk_operations]
     drills = [
-        (bulk_operation, progress, service.drills.compute_outcome(bulk_operation))
+        (bulk_operation, progress, current_services().drills.compute_outcome(bulk_operation))
         for bulk_operation, progress in rows
         if bulk_operation.share
     ]
@@ -263,7 +263,7 @@ async def show_bulk_operation_details() -> Response:
         "operations/detail.html",
         viewer,
         await build_bulk_operation_response(bulk_operation),
-        outcome=service.drills.compute_outcome(bulk_operation) if bulk_operation.share else None,
+        outcome=current_services().drills.compute_outcome(bulk_operation) if bulk_operation.share else None,
         operation=bulk_operation,
         progress=progress,
         failure_groups=group_failures_by_cause(progress.failures),

@@ -18,6 +18,7 @@ from acme_manager.server.services.leader.wiring import LeaderServices
 from acme_manager.server.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import JobRunner
+from acme_manager.server.services.state.index_snapshot import IndexSnapshot
 from acme_manager.server.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
@@ -37,6 +38,7 @@ class LeaderTermRunner:
     state: ClusterState
     jobs: JobRunner
     reconciler: StorageReconciler
+    snapshot: IndexSnapshot
     worker_runs: WorkerRunTracker
     on_reconciled: Callable[[int], None]  # called with the term when the shared map agrees with storage
     reconcile_interval: float  # seconds between two comparisons with storage
@@ -47,7 +49,7 @@ class LeaderTermRunner:
     async def __call__(self, term: int) -> None:
         """Lead for one term. Never returns."""
         _log.info("this node is the leader", term=term)
-        with self.reconciler.snapshot.track_changes(term):
+        with self.snapshot.track_changes(term):
             async with self.jobs.open():
                 is_reconciled = await self.reconciler.take_over_as_leader()
                 self.state.announce_load_complete(self.cluster.get_latest_stamp())
@@ -125,6 +127,7 @@ def register_leader_term(deps: NodeDeps, leader: LeaderServices, on_reconciled: 
         state=deps.state,
         jobs=deps.jobs,
         reconciler=leader.reconciler,
+        snapshot=leader.snapshot,
         worker_runs=tasks.runs,
         on_reconciled=on_reconciled,
         reconcile_interval=deps.context.flags.check_renewal_interval,

@@ -67,6 +67,7 @@ async def open_node(
             state=state,
             jobs=harness.jobs,
             reconciler=harness.reconciler,
+            snapshot=harness.reconciler.snapshot,
             worker_runs=harness.base.tasks.runs,
             on_reconciled=lambda _term: None,
             reconcile_interval=_RECONCILE_INTERVAL_SECONDS,

@@ -18,11 +18,11 @@ from acme_manager.server.services.impact.effects import TEAM_LEFTOVERS
 
 async def describe_team_inheritance(owner: str) -> str:
     """Return what a new team can't avoid receiving from a deleted team; empty if nothing. Raises Unavailable."""
-    teams = current_services().access.teams
-    if not teams.is_deleted(owner):
+    services = current_services()
+    if not services.access.teams.is_deleted(owner):
         return ""
-    teams.deps.state.require_loaded(owner)
-    references = teams.deps.references
+    services.state.require_loaded(owner)
+    references = services.references
     counts = {noun: len(await references.find_keys(relation, owner)) for relation, noun in TEAM_LEFTOVERS.items()}
     remaining = ", ".join(f"{noun} ({count:,})" for noun, count in counts.items() if count)
     if not remaining:
@@ -61,9 +61,10 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
         identity = access.identities.plan_successor(ObjectKind.ISSUER, name, issuer) or identity
     if identity.inherits:
         return ""
-    deps = access.teams.deps
-    deps.state.require_loaded()
-    limited_tokens = await deps.references.find_records(Relation.TOKEN_LIMITED_TO_ISSUER, name, deps.state.tokens)
+    services.state.require_loaded()
+    limited_tokens = await services.references.find_records(
+        Relation.TOKEN_LIMITED_TO_ISSUER, name, services.state.tokens
+    )
     tokens = [
         f"{token.username}/{token.token_name or token.id}"
         async for token in CooperativeIterator(limited_tokens)
@@ -73,8 +74,10 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
     ]
     teams = [
         owner
-        async for owner in CooperativeIterator(await deps.references.find_keys(Relation.TEAM_LIMITED_TO_ISSUER, name))
-        if not identity.accepts(deps.state.get_team(owner).issuer_uids or ())
+        async for owner in CooperativeIterator(
+            await services.references.find_keys(Relation.TEAM_LIMITED_TO_ISSUER, name)
+        )
+        if not identity.accepts(services.state.get_team(owner).issuer_uids or ())
     ]
     decisions = [
         f"{request.name} for {request.owner}"

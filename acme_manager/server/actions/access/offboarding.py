@@ -44,7 +44,7 @@ def parse_person(user: str, api_key: str) -> Person:
     if len(name) > _MAX_NAME_CHARACTERS or not name.isprintable():
         raise InvalidRequest(f"'{field}' must have at most {_MAX_NAME_CHARACTERS} printable characters", field)
     current_services().access.tokens.scanner.reject_embedded_credentials(name, field)
-    invited_user = current_services().access.users.directory.find_actor(Person(name, has_api_key=True).actor_name)
+    invited_user = current_services().access.user_directory.find_actor(Person(name, has_api_key=True).actor_name)
     if invited_user is not None and current_services().settings.config.ui.oidc is None:  # no SSO user can be meant
         return invited_user.person
     return Person(name, has_api_key=field == "api_key")
@@ -57,7 +57,7 @@ async def review_access(viewer: Viewer, *, user: str, api_key: str, token: str, 
         raise InvalidRequest("give exactly one of 'user', 'api_key', 'token' and 'team'", "user")
     services = current_services()
     await services.access.freshness.catch_up_with_storage()  # any node may have created an install command
-    reviewer = services.access.offboarding.reviewer
+    reviewer = services.access.reviewer
     if token:
         return await reviewer.review_token(token)
     if team:
@@ -79,7 +79,7 @@ async def offboard_person(
     operation = "demotion" if demoted_uid else "offboarding"
     request = current_request()
     services = current_services()
-    user = services.access.users.directory.find_actor(person.actor_name)
+    user = services.access.user_directory.find_actor(person.actor_name)
     request.set_audit_subject(user.ref if user else Ref(kind=ObjectKind.USER, name=person.name))
     administrator = require_acting_administrator(viewer)
     try:
@@ -134,4 +134,4 @@ async def readmit_user(viewer: Viewer, name: str) -> None:
     viewer.require_admin()
     person = parse_person(name, "")
     current_request().set_audit_subject(Ref(kind=ObjectKind.USER, name=person.name))
-    await current_services().access.offboarding.users.readmit(person.name, viewer.origin.creator)
+    await current_services().access.offboarded_users.readmit(person.name, viewer.origin.creator)

@@ -22,7 +22,6 @@ from acme_manager.server.http_server.requests.request import (
     current_services,
 )
 from acme_manager.server.services.access.tokens.builder import MAX_INLINE_PATTERNS
-from acme_manager.server.services.access.tokens.installs import apply_installs
 from acme_manager.server.services.access.tokens.validation import (
     check_token_params,
     normalize_token_params,
@@ -31,7 +30,6 @@ from acme_manager.server.services.access.tokens.validation import (
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import is_report_from_host_token
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
-from acme_manager.server.services.impact.updates import analyze_new_rights
 
 
 @attrs.frozen(kw_only=True)
@@ -95,8 +93,8 @@ async def analyze_token_update(update: TokenUpdateParams) -> Impact:
         issuers=rights.issuers,
         limits_reading=token.limits_reading or not token.has_restrictions,
     )
-    updated = apply_installs(services.impact.deps, updated, token, update.installs)
-    return await analyze_new_rights(services.impact, token, updated)
+    updated = services.access.tokens.builder.apply_installs(updated, token, update.installs)
+    return await services.update_impact.analyze_new_rights(token, updated)
 
 
 def audit_token_change(token: Token, old_token: Token | None = None) -> None:

@@ -64,7 +64,7 @@ def require_acting_administrator(viewer: Viewer) -> ActingAdministrator:
 def list_users(viewer: Viewer) -> list[UserResponse]:
     """Return all invited users, sorted by name."""
     viewer.require_admin_or_auditor()
-    return [_describe_user(user) for user in current_services().access.users.directory.list_users()]
+    return [_describe_user(user) for user in current_services().access.user_directory.list_users()]
 
 
 async def add_user(viewer: Viewer, name: str, role: str) -> UserInvitationResponse:

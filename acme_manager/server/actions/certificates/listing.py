@@ -324,7 +324,7 @@ def encode_certificate_metadata(
         if binding and binding.granted_id != certificate.key.partition("/")[2]:
             fields["granted_as"] = binding.granted_id
         elif binding and binding.first_granted_as:
-            namesake = services.impact.deps.state.certificates.get(f"{certificate.owner}/{binding.first_granted_as}")
+            namesake = services.state.certificates.get(f"{certificate.owner}/{binding.first_granted_as}")
             if namesake is None or not access.covers(namesake):
                 fields["granted_as"] = binding.first_granted_as
         return fields

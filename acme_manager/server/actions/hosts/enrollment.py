@@ -118,7 +118,7 @@ async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]
     if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
-    commands = await current_services().hosts.enrollment.commands.list_open_commands()
+    commands = await current_services().access.install_commands.list_open_commands()
     return [
         command
         for command in commands

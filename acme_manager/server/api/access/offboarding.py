@@ -294,7 +294,7 @@ async def list_offboarded_users() -> Response:
         )
 
     return await paginate_as_json(
-        current_services().access.offboarding.users.list_offboarded, attrgetter("sort_key"), to_response
+        current_services().access.offboarded_users.list_offboarded, attrgetter("sort_key"), to_response
     )
 
 

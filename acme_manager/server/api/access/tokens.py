@@ -60,7 +60,6 @@ from acme_manager.server.http_server.responses.json import build_struct_from_att
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
 from acme_manager.server.services.impact.model import Impact
-from acme_manager.server.services.impact.updates import analyze_new_rights
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")
 
@@ -220,7 +219,7 @@ async def replace_token() -> Response:
     response = _build_token_with_secret_response(token, bearer)
     if (token.scope, token.granted_access) != (old_token.scope, old_token.granted_access):
         with suppress(Unavailable):  # the caller must get the new secret
-            impact = await analyze_new_rights(current_services().impact, old_token, token)
+            impact = await current_services().update_impact.analyze_new_rights(old_token, token)
             if impact.in_use:
                 response = replace(response, impact=impact)
     return _add_token_etag(json_response(response), token)

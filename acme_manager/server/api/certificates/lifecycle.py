@@ -99,7 +99,6 @@ from acme_manager.server.http_server.responses.json import (
 )
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
 from acme_manager.server.services.impact.model import Impact
-from acme_manager.server.services.impact.updates import analyze_finished_renewal, report_dropped_names
 from acme_manager.server.services.imports.orders import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
@@ -183,7 +182,7 @@ async def update_certificate() -> Response:
     if previous is not None:
         names = [updated.certificate.domain, updated.certificate.san]
         try:
-            impact = await report_dropped_names(current_services().impact, previous, names, caller)
+            impact = await current_services().update_impact.report_dropped_names(previous, names, caller)
         except OutcomeUnknown:  # a crash would lose the alert about the dropped names
             raise
         except Unavailable:
@@ -231,7 +230,7 @@ async def renew_certificate() -> Response:
     impact = None
     if previous is not None:
         with suppress(Unavailable):  # the renewal has succeeded
-            impact = await analyze_finished_renewal(current_services().impact, previous, renewed.certificate)
+            impact = await current_services().update_impact.analyze_finished_renewal(previous, renewed.certificate)
     return await _build_write_response(renewed, viewer, 200, impact=impact)
 
 

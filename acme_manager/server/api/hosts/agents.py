@@ -207,7 +207,7 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
     """
     services = current_services()
     owner = caller.username
-    certificates = services.hosts.reports.serials.certificates
+    certificates = services.state.certificates
     former_keys = set[str]()
     for binding in caller.bindings:
         former_keys |= {binding.former_key, f"{owner}/{binding.granted_as}", f"{owner}/{binding.first_granted_as}"}
@@ -276,7 +276,7 @@ async def list_hosts() -> Response:
     # Agents delete certificates that no other host lists.
     if not current_services().activity.worker_runs.has_finished_a_run(HOSTS_WORKER):
         raise Unavailable("the server is still loading the hosts' reports from storage: retry in a few seconds", 1.0)
-    is_connected = current_services().hosts.streams.presence.build_connected_check()
+    is_connected = current_services().hosts.presence.build_connected_check()
     return json_response(
         [
             _build_host_deployment_response(certificate, host, installed, connected=is_connected(host.key))

@@ -12,6 +12,7 @@ from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.cli.server_user import use_invoker_privileges
 from acme_manager.common.config.model import Config, Flags
 from acme_manager.common.errors import make_flag_error
+from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage.packing import PackingStorage
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.cli.data.backup_keys import load_backup_keys
@@ -73,12 +74,13 @@ async def restore_data(config: Config, flags: Flags, backup: VerifiedBackup) -> 
     async with open_storage(
         config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
     ) as storage:
+        packing_storage = PackingStorage(storage, lambda: footer.format)
         restorer = BackupRestorer(
-            storage=PackingStorage(storage, lambda: footer.format),
+            storage=packing_storage,
             prefixes=get_backup_prefixes(config.vault),
             as_test_copy=config.common.test_copy,
         )
-        safety_copy = await _inspect_existing_data(config, flags, restorer, backup)
+        safety_copy = await _inspect_existing_data(config, flags, packing_storage, restorer, backup)
         overwritten = await restorer.prepare_storage(
             header,
             footer,
@@ -108,7 +110,7 @@ def _compare_configurations(config: Config, flags: Flags, header: BackupHeader) 
 
 
 async def _inspect_existing_data(
-    config: Config, flags: Flags, restorer: BackupRestorer, backup: VerifiedBackup
+    config: Config, flags: Flags, storage: Storage, restorer: BackupRestorer, backup: VerifiedBackup
 ) -> SafetyCopy:
     """Warn if storage holds the data of another cluster, and return the unsaved safety copy of the existing data."""
     identity = await restorer.read_existing_identity()
@@ -116,7 +118,7 @@ async def _inspect_existing_data(
         _compare_clusters(backup.path, backup.header, identity)
     return SafetyCopy(
         config=config,
-        storage=restorer.storage,
+        storage=storage,
         identity=identity,
         restored_file=backup.path,
         restore_keys=backup.keys,
@@ -162,7 +164,7 @@ async def _print_dry_run(config: Config, flags: Flags, backup: VerifiedBackup) -
                 print("Would continue an interrupted restore of this backup")
                 _print_secret_changes(backup_keys.difference(existing_keys), ())
             else:
-                safety_copy = await _inspect_existing_data(config, flags, restorer, backup)
+                safety_copy = await _inspect_existing_data(config, flags, storage, restorer, backup)
                 if flags.backup_replace or not existing_keys:
                     erased_keys = set(restorer.select_keys_to_erase(existing_keys))
                     kept_keys = set(existing_keys) - erased_keys

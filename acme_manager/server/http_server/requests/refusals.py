@@ -33,7 +33,7 @@ async def collect_refused_parameters(services: Services, request: ApiRequest, st
         return
     if request.method in _READ_METHODS and (status != HTTPStatus.FORBIDDEN or not request.path.startswith("/api/")):
         return
-    if not (request.actor or services.audit.subjects.identify_token(request.refused_token_id).owner):
+    if not (request.actor or services.audit_subjects.identify_token(request.refused_token_id).owner):
         return
     body_fields = _parse_body_fields(request)
     # What the route has parsed takes precedence, so that surplus parameters don't disguise the target.

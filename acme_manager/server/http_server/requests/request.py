@@ -289,7 +289,7 @@ def build_audit_origin(request: ApiRequest, services: Services) -> AuditOrigin:
 def describe_operation_creator() -> str:
     """Return the sender's name for a bulk operation. It includes a token's name, as the token may be revoked first."""
     request = current_request()
-    token_name = current_services().audit.subjects.identify_token(request.actor.removeprefix("token ")).name
+    token_name = current_services().audit_subjects.identify_token(request.actor.removeprefix("token ")).name
     if not token_name:
         return request.actor_display_name
     if token_name.endswith(f"/{request.purpose}"):  # the token has no description

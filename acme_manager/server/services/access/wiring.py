@@ -55,7 +55,10 @@ class AccessServices:
     invitations: InvitationStore  # of nodes
     install_commands: InstallCommands
     offboarding: Offboarding
+    offboarded_users: OffboardedUsers
+    reviewer: AccessReviewer
     users: UserManagement
+    user_directory: UserDirectory
     restore_reviews: RestoreReviews
 
 
@@ -122,6 +125,9 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     )
     return AccessServices(
         users=invited_users,
+        user_directory=directory,
+        offboarded_users=users,
+        reviewer=reviewer,
         owners=owners,
         identities=teams.identities,
         approvals=approvals,
@@ -148,6 +154,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
             pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
             users=users,
             invited_users=invited_users,
+            directory=directory,
             reviewer=reviewer,
             csrs=csrs,
             tokens=tokens,

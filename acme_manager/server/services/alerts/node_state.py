@@ -25,9 +25,11 @@ from acme_manager.server.services.catalogue.catalogue import CertificateCatalogu
 from acme_manager.server.services.catalogue.row import CatalogueRow
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.index import HostGroupKey
 from acme_manager.server.services.hosts.status.row import HostRow
@@ -56,6 +58,8 @@ class ProblemSources:
     operations: BulkDirectives
     attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
+    reports: HostReportRegistry
+    downloads: DownloadedCopies
     holders: HolderFinder
     token_users: TokenUserFinder
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once

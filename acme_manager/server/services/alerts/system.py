@@ -36,12 +36,14 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
+from acme_manager.server.services.backup.backup import LastBackupMonitor
 from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
 from acme_manager.server.services.collections.damage import list_damaged_paths
 from acme_manager.server.services.issuers.defining_files import find_credentials_files, find_issuer_files
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.issuers.health import IssuerHealth, IssuerHealthRegistry
+from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability_monitor import RenewabilityMonitor
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
 from acme_manager.server.services.renewal.ari import MovedRenewalWindows
@@ -83,6 +85,8 @@ class SystemAlertContext:
     dependencies: DependencyHealthTracker
     budgets: CaRateLimitBudgets
     backups: BackupStatus
+    last_backup: LastBackupMonitor
+    issuers: IssuerRegistry
     issuer_findings: IssuerHealthRegistry
     dns_status: DnsStatusRecords
     renewability: RenewabilityMonitor

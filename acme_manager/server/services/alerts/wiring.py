@@ -20,10 +20,11 @@ from acme_manager.server.services.catalogue.wiring import CatalogueServices
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
-from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.wiring import ImpactServices
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.node_checks.wiring import HealthServices
 from acme_manager.server.services.renewal.ari import moved_window_entries
@@ -54,7 +55,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     tlsa: TlsaMonitor,
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
-    impact: ImpactAnalyzer,
+    impact: ImpactServices,
+    downloads: DownloadedCopies,
     backups: BackupStatus,
     operations: BulkDirectives,
 ) -> AlertServices:
@@ -70,6 +72,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         dependencies=health.dependencies,
         budgets=core.limits.budgets,
         backups=backups,
+        last_backup=health.backup,
+        issuers=deps.issuers,
         issuer_findings=context.issuer_health,
         dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
         renewability=deps.renewability,
@@ -96,6 +100,8 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         approvals=access.approvals,
         operations=operations,
         attempts=core.activity.attempts,
+        reports=core.host_reports,
+        downloads=downloads,
         holders=impact.holders,
         token_users=impact.token_users,
         fetches=core.activity.fetches,

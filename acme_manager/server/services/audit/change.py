@@ -190,7 +190,7 @@ def record_system_change(
     log: AuditLog, action: str, subject: AuditSubject, detail: str = "", **fields: Any
 ) -> Iterator[None]:
     """Record the block as an automatic action of the server, if the block writes to storage."""
-    subject = log.subjects.find(subject) or subject  # the block may remove the subject
+    subject = log.resolve_subject(subject)  # the block may remove the subject
 
     def describe(status: int, error: str = "") -> AuditRecord:
         return log.build_entry(

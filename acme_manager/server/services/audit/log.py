@@ -171,6 +171,10 @@ class AuditLog:
         with self._ring.watch(_PREFIX, self._on_map_change):
             yield
 
+    def resolve_subject(self, subject: AuditSubject) -> AuditSubject:
+        """Return the current record of a subject, or the subject itself if there is no record."""
+        return self.subjects.find(subject) or subject
+
     def build_entry(
         self, *, action: str, subject: AuditSubject | None = None, redact: Callable[[str], str] = str, **fields: Any
     ) -> AuditRecord:
@@ -183,7 +187,7 @@ class AuditLog:
             raise TypeError("an audit entry takes a subject, from which its object follows")
         fields = {"id": generate_entry_id(), **self.subjects.describe_actor(fields.get("actor", "")), **fields}
         if subject is not None:
-            subject = self.subjects.find(subject) or subject
+            subject = self.resolve_subject(subject)
             ref = get_subject_ref(subject)
             ref = msgspec.structs.replace(ref, name=redact(ref.name), owner=redact(ref.owner))
             fields |= build_identity_fields(action, ref)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from acme_manager.common.ports.acme_clients import OrderingClients
 from acme_manager.server.services.audit.log import AuditLog, AuditMetrics
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -12,11 +11,10 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _PURGE_INTERVAL_SECONDS = 3600.0
 
 
-def make_audit_log(deps: NodeDeps, acme_clients: OrderingClients) -> AuditLog:
+def make_audit_log(deps: NodeDeps, subjects: AuditSubjects) -> AuditLog:
     """Create the audit log, and register its background tasks."""
     context = deps.context
     tasks = deps.tasks
-    subjects = AuditSubjects(deps, acme_clients.get_account_token_id)
     audit = AuditLog(deps, AuditMetrics(context.registry), subjects)
     tasks.add_subscriptions(audit.subscribed)
     purge_expired = partial(audit.purge_expired_entries, context.flags.audit_keep)

@@ -35,7 +35,7 @@ def build_backup_services(
     if embedded is None or deps.is_test_copy:
         return BackupServices(status=status, local=None, wakeup=wakeup)
     local = LocalBackups(deps, embedded, audit)
-    scheduler = BackupScheduler(deps, local, status)
+    scheduler = BackupScheduler(deps, local, status, monitor)
     deps.tasks.recheck_triggers.append(wakeup)
     workers = deps.tasks.on_every_node
     loop = workers.make_periodic_loop(_CHECK_INTERVAL_SECONDS, "daily backup", scheduler.make_due_backups, wakeup)

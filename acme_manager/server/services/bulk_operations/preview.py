@@ -55,6 +55,7 @@ from acme_manager.server.services.bulk_operations.progress import BulkProgressTr
 from acme_manager.server.services.bulk_operations.selection import build_selection_warnings, compute_selection_digest
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Dependent, Impact, ImpactAction
+from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability import RenewabilityRule
@@ -120,6 +121,7 @@ class BulkOperationPreviewer:
     authorization: CertificateAuthorizer
     budgets: CaRateLimitBudgets
     impact: ImpactAnalyzer
+    side_effects: SideEffectFinder
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
     is_in_agent_config: Callable[[Certificate], bool]
     version_checker: VersionChecker
@@ -166,9 +168,7 @@ class BulkOperationPreviewer:
             if self._is_key_type_change_impossible(operation, certificate)
         ]
         manual_steps = await list_manual_steps(deps.state, operation)
-        move_warnings = (
-            await build_issuer_move_warnings(deps.renewability.current_rule, operation.to, moved) if moved else ()
-        )
+        move_warnings = await build_issuer_move_warnings(deps, operation.to, moved) if moved else ()
         issuer_previews = {
             name: self._estimate_for_issuer(operation, name, number, orders_by_bucket[name])
             for name, number in issuers.items()
@@ -229,7 +229,7 @@ class BulkOperationPreviewer:
         self, operation: BulkOperation, selected: Sequence[Certificate], keys_of_earlier_versions: Collection[str]
     ) -> list[str]:
         """Return warnings about pinned keys that are replaced, and about other certificates that are affected."""
-        side_effects = self.impact.side_effects
+        side_effects = self.side_effects
         certificates = [
             certificate
             async for certificate in CooperativeIterator(selected)
@@ -476,12 +476,12 @@ _CA_TIMEOUT_SECONDS = 15.0
 
 
 async def build_issuer_move_warnings(
-    rule: RenewabilityRule, target_issuer: str, certificates: Sequence[Certificate]
+    deps: NodeDeps, target_issuer: str, certificates: Sequence[Certificate]
 ) -> Sequence[str]:
     """Return a warning for each reason why a move may fail: challenges and CAA records."""
     return [
-        *await _build_challenge_warnings(rule, target_issuer, certificates),
-        *await _build_caa_warnings(rule.issuers, rule.dns.lookup, target_issuer, certificates),
+        *await _build_challenge_warnings(deps.renewability.current_rule, target_issuer, certificates),
+        *await _build_caa_warnings(deps.issuers, deps.solvers.lookup, target_issuer, certificates),
     ]
 
 

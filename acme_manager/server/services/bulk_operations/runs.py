@@ -40,6 +40,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.directives import BulkDirectives
+from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
@@ -79,6 +80,7 @@ class BulkOperationRunner:
     _directives: BulkDirectives
     _lifecycle: CertificateServices
     _operations: BulkOperations
+    _drills: ReplacementDrills
     _open_orders: OpenOrders
     _renewals: RenewalScheduler
     _revocation_queue: BulkRevocationQueue
@@ -196,7 +198,7 @@ class BulkOperationRunner:
             progress.left or progress.unasked or progress.unserved or run_state.already_busy_keys or unrevoked
         )
         if operation.share:
-            nothing_left |= self._operations.drills.record_deployments_and_check_deadline(operation)
+            nothing_left |= self._drills.record_deployments_and_check_deadline(operation)
         if nothing_left and operation.state is BulkOperationState.RUNNING:
             try:
                 await self._operations.mark_finished(operation.id)

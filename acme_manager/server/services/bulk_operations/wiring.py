@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import attrs
+
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
+from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
+from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.server.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.server.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
+from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.core import CoreServices
-from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.wiring import ImpactServices
 from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _IDLE_INTERVAL_SECONDS = 60.0  # if no operation and none of their certificates changes
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class BulkServices:
+    """The services that act on many certificates at once."""
+
+    operations: BulkOperations
+    drills: ReplacementDrills
+    key_compromise: KeyCompromiseActions
+    metadata_changes: BulkMetadataChanges
 
 
 def install_bulk_directives(deps: NodeDeps) -> BulkDirectives:
@@ -24,9 +39,9 @@ def install_bulk_directives(deps: NodeDeps) -> BulkDirectives:
     return directives
 
 
-def build_bulk_operations(
-    deps: NodeDeps, directives: BulkDirectives, core: CoreServices, impact: ImpactAnalyzer
-) -> BulkOperations:
+def build_bulk_services(
+    deps: NodeDeps, directives: BulkDirectives, core: CoreServices, impact: ImpactServices, moves: CertificateMoves
+) -> BulkServices:
     """Build the bulk operation services, and register their runner on the leader."""
     context = deps.context
     tasks = deps.tasks
@@ -36,7 +51,8 @@ def build_bulk_operations(
         deps=deps,
         authorization=lifecycle.authorization,
         budgets=core.limits.budgets,
-        impact=impact,
+        impact=impact.analyzer,
+        side_effects=impact.side_effects,
         directives=directives,
         version_checker=core.orders.version_checker,
         seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
@@ -59,6 +75,7 @@ def build_bulk_operations(
         directives=directives,
         lifecycle=lifecycle,
         operations=operations,
+        drills=drills,
         open_orders=core.orders.open_orders,
         renewals=core.renewal.scheduler,
         revocation_queue=BulkRevocationQueue(deps=deps, directives=directives, lifecycle=lifecycle),
@@ -73,4 +90,16 @@ def build_bulk_operations(
         _IDLE_INTERVAL_SECONDS, "operations", runner.check_open_operations, runner.wakeup
     )
     tasks.on_leader.add_loops(wrap_loop_in_context(runner.run_during_leader_term, worker))
-    return operations
+    key_compromise = KeyCompromiseActions(
+        deps=deps,
+        directives=directives,
+        operations=operations,
+        certificates=lifecycle.actions,
+        leaked_keys=lifecycle.leaked_keys,
+    )
+    metadata_changes = BulkMetadataChanges(
+        operations=operations, certificates=lifecycle.actions, moves=moves, impact=impact.analyzer
+    )
+    return BulkServices(
+        operations=operations, drills=drills, key_compromise=key_compromise, metadata_changes=metadata_changes
+    )

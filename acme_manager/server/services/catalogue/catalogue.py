@@ -347,11 +347,15 @@ class CertificateCatalogue:
     Enter `watch_state` before use. Queries raise StorageUnavailable until this node has loaded all certificates.
     """
 
-    def __init__(self, rows: CatalogueRowCache) -> None:
+    def __init__(
+        self, deps: NodeDeps, rows: CatalogueRowCache, plans: RenewalPlanner, reports: HostReportRegistry
+    ) -> None:
         self._rows = rows
-        self._state = rows.state
+        self._state = deps.state
+        self._renewability = deps.renewability
+        self._plans = plans
         self._attempts = rows.attempts
-        self._reports = rows.reports
+        self._reports = reports
         self.watch_state = rows.watch_state
         self.is_rebuilding = rows.is_rebuilding
         self._facets: dict[CertificateAccessFilter, tuple[int, FilterFacets]] = {}
@@ -369,7 +373,7 @@ class CertificateCatalogue:
                 self._searched_at = math.inf
                 async for row in CooperativeIterator(self._rows.list_visible_rows(ALL_CERTIFICATES)):
                     row.cached_search_text = ""
-            await self._rows.plans.evict_idle_cache()
+            await self._plans.evict_idle_cache()
             await trio.sleep(_MIN_REFRESH_INTERVAL_SECONDS)
             with trio.move_on_after(_IDLE_REFRESH_SECONDS):
                 await self._rows.update_needed.wait()
@@ -646,7 +650,7 @@ class CertificateCatalogue:
             key=lambda work: work.attempt.began,
             reverse=True,
         )
-        find_files = self._rows.renewability.find_defining_files
+        find_files = self._renewability.find_defining_files
         return [
             replace(work, condition=evaluate_failed_request(work.attempt, now, find_files(work.attempt.request)))
             for work in failed[:limit]

@@ -35,11 +35,12 @@ def build_catalogue_services(
     clock = deps.clock
     plans = core.renewal.plans
     reports = core.host_reports
-    catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports, host_indexes, downloads))
+    rows = CatalogueRowCache(deps, plans, reports, host_indexes, downloads)
+    catalogue = CertificateCatalogue(deps, rows, plans, reports)
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
     return CatalogueServices(
         certificates=catalogue,
-        discovered_expiry=DiscoveredExpiryMonitor(discovery),
+        discovered_expiry=DiscoveredExpiryMonitor(deps, discovery),
         certificate_metrics=CertificateMetrics(deps.ring, state, core.activity.counters, plans, reports, clock),
     )

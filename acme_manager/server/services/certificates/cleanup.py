@@ -115,10 +115,14 @@ class StorageCleanup:
     def initial_delay_seconds(self) -> float:
         """Return how many seconds a new leader waits before its first run."""
         interval = self.deps.context.flags.cleanup_interval
-        now = to_unix_milliseconds(self.scanner.clock.now())
+        now = to_unix_milliseconds(self.deps.clock.now())
         last_run_ms = int(self.deps.ring.get(_LAST_RUN_KEY) or 0)
         remaining_seconds = last_run_ms / 1000 + interval - now / 1000 if last_run_ms else 0.0
         return min(max(remaining_seconds, _MIN_INITIAL_DELAY_SECONDS), interval)  # even if clocks are wrong
+
+    async def preview(self, report: CleanupReport) -> None:
+        """Add the decisions that a run would make now to a report. Changes nothing."""
+        await self.scanner.scan_secrets(report.found)
 
     async def run_once(self) -> None:
         """Run one cleanup pass, judged at a time that has certainly passed.
@@ -127,8 +131,8 @@ class StorageCleanup:
         leadership, StorageUnavailable and StorageDenied if storage can't be listed.
         """
         started_at = trio.current_time()
-        clock = self.scanner.clock
-        run = _CleanupRun(self.deps, self)
+        clock = self.deps.clock
+        run = _CleanupRun(self.deps, self.scanner, self.revoker, self.audit, self.action_counter)
         self.deps.ring.put(_LAST_RUN_KEY, str(to_unix_milliseconds(clock.now())).encode())
         secret_keys = await self.scanner.scan_secrets(run.apply_decisions, at=clock.certainly_passed_time())
         counts = {name: run.action_counts[name] for name in (*CleanupAction, _FAILED)}
@@ -142,7 +146,10 @@ class _CleanupRun:
     """One cleanup pass and its results so far."""
 
     deps: NodeDeps
-    cleanup: StorageCleanup
+    scanner: CleanupScanner
+    revoker: Revoker
+    audit: AuditLog
+    action_counter: Counter
     action_counts: Tally[str] = attrs.field(factory=Tally)
     unavailable_issuers: set[str] = attrs.field(factory=set)  # not contacted again in this run
     removal_denied: bool = False  # if Vault denies one removal, it would deny them all
@@ -195,7 +202,7 @@ class _CleanupRun:
                 )
 
     async def _revoke_version(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
-        stored = await self.cleanup.scanner.read_certificate_version(secret, decision.version)
+        stored = await self.scanner.read_certificate_version(secret, decision.version)
         if stored is None:
             return  # deleted a moment ago
         cert_info = parse_leaf_certificate(stored.cert)
@@ -211,7 +218,7 @@ class _CleanupRun:
             # If even the current version is revoked, it has no successor.
             reason = _CESSATION_OF_OPERATION if decision.version == secret.newest else _SUPERSEDED
             # A request that the key signs reports a key compromise, which only a person may do.
-            await self.cleanup.revoker.revoke(attrs.evolve(stored, private_key=""), reason)
+            await self.revoker.revoke(attrs.evolve(stored, private_key=""), reason)
         except (IssuerUnavailable, IssuerRateLimited):
             self.unavailable_issuers.add(issuer)
             raise
@@ -223,7 +230,7 @@ class _CleanupRun:
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
             detail = "versions: " + " ".join(str(decision.version) for decision in decisions)
-            with record_system_change(self.cleanup.audit, "certificate.clean_up", secret.id, detail):
+            with record_system_change(self.audit, "certificate.clean_up", secret.id, detail):
                 await self.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
 
     async def _remove_versions(
@@ -250,7 +257,7 @@ class _CleanupRun:
             self._record_completed(secret, decision)
 
     async def _purge_token(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
-        if not await self.cleanup.scanner.is_deleted(secret):
+        if not await self.scanner.is_deleted(secret):
             return
         await self.deps.ring.confirm_leadership()
         await self.deps.storage.purge(secret.key)
@@ -269,7 +276,7 @@ class _CleanupRun:
 
     def _count_action(self, action: str, count: int = 1) -> None:
         self.action_counts[action] += count
-        self.cleanup.action_counter.labels(action).inc(count)
+        self.action_counter.labels(action).inc(count)
 
 
 _MAX_CONCURRENT_SECRETS = 4  # each is read version by version

@@ -47,6 +47,7 @@ class CertificateReader:
         self._orders = orders.open_orders
         self._revocations = revocation.actions
         self._revoked = revocation.revoked
+        self._versions = revocation.versions
 
     async def get(self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES) -> StoredCertificate:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""
@@ -197,7 +198,7 @@ class CertificateReader:
         if not read_versions:
             raise CertificateNotFound(id.key)
         current_serial = read_versions[0].info.serial
-        others = self._revocations.versions.list_other_certificates(read_versions[0], id)
+        others = self._versions.list_other_certificates(read_versions[0], id)
         revoked_by_number = {other.info.version: other.info for other in others if other.info.revoked}
         versions = [
             replace(

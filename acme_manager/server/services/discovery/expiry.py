@@ -18,6 +18,7 @@ from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProb
 from acme_manager.domain.health.reasons import build_expiry_reason, compute_expiry_warning_time
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.discovery.inventory import DiscoveryEntry, DiscoveryInventory
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.transitions import StablePeriod, compute_coarse_version
 
 _UNMANAGED_ADVICE = "Replace the certificate with a managed certificate, or ignore it if no client depends on it."
@@ -36,9 +37,9 @@ class ExpiringCertificates(NamedTuple):
 class DiscoveredExpiryMonitor:
     """Finds the discovered certificates that cause an outage or are at risk, in any domain. Results are cached."""
 
-    def __init__(self, inventory: DiscoveryInventory) -> None:
+    def __init__(self, deps: NodeDeps, inventory: DiscoveryInventory) -> None:
         self._inventory = inventory
-        self._deps = inventory.deps
+        self._deps = deps
         self._all_entries: Sequence[DiscoveryEntry] = ()
         self._period = StablePeriod(-math.inf, math.inf)
         self._expiring: Sequence[DiscoveryEntry] = ()

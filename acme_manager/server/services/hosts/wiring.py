@@ -24,10 +24,10 @@ from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, Ho
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
+from acme_manager.server.services.hosts.streams.presence import HostPresence
 from acme_manager.server.services.hosts.streams.streams import AgentStreams
 from acme_manager.server.services.hosts.streams.wiring import build_agent_streams
 from acme_manager.server.services.node_checks.isolation import IsolationMonitor
-from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _HOST_COUNT_INTERVAL_SECONDS = 60.0
@@ -46,6 +46,7 @@ class HostServices:
     access: HostAccessInspector
     tokens_without_host: TokensWithoutHost
     catalogue: HostCatalogue
+    presence: HostPresence
     streams: AgentStreams
 
 
@@ -56,10 +57,9 @@ def build_host_enrollment(deps: NodeDeps, access: AccessServices) -> HostEnrollm
     )
 
 
-def build_host_indexes(deps: NodeDeps, reports: HostReportRegistry, plans: RenewalPlanner) -> HostIndexes:
+def build_host_indexes(deps: NodeDeps, reports: HostReportRegistry, evaluator: HostEvaluator) -> HostIndexes:
     """Build the indexes that keep the status of each host current."""
-    evaluator = HostEvaluator(state=deps.state, reports=reports, plans=plans, clock=deps.clock)
-    indexes = HostIndexes(evaluator, deps.context.settings)
+    indexes = HostIndexes(evaluator, deps.state, reports, deps.settings, deps.clock)
     deps.tasks.on_every_node.add_loops(indexes.run_refresh_loop)
     return indexes
 
@@ -72,6 +72,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     inspector: HostAccessInspector,
     enrollment: HostEnrollment,
     discovery: DiscoveryInventory,
+    evaluator: HostEvaluator,
     indexes: HostIndexes,
     discovered_expiry: DiscoveredExpiryMonitor,
     isolation: IsolationMonitor,
@@ -92,7 +93,8 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     )
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(unmanaged_check))
     packages = AgentPackageRepository(deps.context.flags.agent_packages)
-    catalogue = HostCatalogue(indexes.evaluator, indexes, packages.get_upgrade_version)
+    catalogue = HostCatalogue(evaluator, indexes, deps.state, reports, packages.get_upgrade_version)
+    presence = HostPresence(deps.ring, reports)
     return HostServices(
         reports=reports,
         changes=changes,
@@ -101,5 +103,6 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         access=inspector,
         tokens_without_host=TokensWithoutHost(state=deps.state, reports=reports),
         catalogue=catalogue,
-        streams=build_agent_streams(deps, core.activity, access, reports, catalogue, isolation),
+        presence=presence,
+        streams=build_agent_streams(deps, core.activity, access, reports, presence, catalogue, isolation),
     )

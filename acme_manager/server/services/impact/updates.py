@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
+import attrs
 from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest, Unavailable
@@ -28,6 +29,11 @@ from acme_manager.server.services.impact.analysis import ImpactAnalyzer, describ
 from acme_manager.server.services.impact.holders import Holder
 from acme_manager.server.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.server.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
+from acme_manager.server.services.impact.side_effects import SideEffectFinder
+from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _UNDO_WINDOW = timedelta(minutes=15)
 _UNCOVERED_EDIT_EFFECT = "Its token doesn't allow the new names or issuer, so it gets no further version."
@@ -35,51 +41,151 @@ _LOST_KEY_EFFECT = "The server won't have the new private key, so the host can't
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
 
-async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edited setting
-    analyzer: ImpactAnalyzer,
-    certificate: Certificate,
-    access: CertificateAccessFilter,
-    *,
-    names: Sequence[str],
-    issuer: str,
-    key_type: str,
-    csr: str,
-    reuse_key: bool | None,
-    revoke: RevocationReason | None,
-    move_to: str = "",
-) -> Impact:
-    """Return the impact of reissuing a certificate. Raises InvalidRequest for an unreadable CSR.
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class UpdateAnalyzer:
+    """Finds the holders that an edit of a certificate or a token would harm."""
 
-    `key_type` is that of a key which the server generates. If `key_type` and `csr` are empty, the key is not edited.
-    `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None, that setting
-    is not edited. If `issuer` is empty, the issuer is not edited.
-    """
-    is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.renewer is Renewer.PERSON)
-    ordering_issuer = issuer if is_new_issuer else certificate.next_issuer
-    verdict = _check_edit(analyzer, certificate, names, move_to or ordering_issuer, csr)
-    dependents = await analyzer.list_flaw_dependents(certificate, verdict)
-    warnings: list[str] = []
-    if revoke is not None:
-        dependents = dependents or await analyzer.list_dependents(certificate, ImpactAction.REPLACE)
-        (warnings,) = await analyzer.side_effects.describe_revocation([[certificate]], access)
-    if revoke is RevocationReason.keyCompromise or _changes_key(certificate, key_type, csr):
-        warnings += await analyzer.side_effects.describe_key_replacement([certificate])
-    elif certificate.reuse_key and reuse_key is False:
-        warnings.append(
-            f"Without 'reuse_key', the pinned key of {shorten_id(certificate.key)} is replaced when the certificate is "
-            "reissued or renewed. TLSA records and key pins that name the old key then stop matching."
+    _deps: NodeDeps
+    _analyzer: ImpactAnalyzer
+    _side_effects: SideEffectFinder
+    _token_users: TokenUserFinder
+    _version_checker: VersionChecker
+    _revocations: RevocationService
+
+    async def analyze_certificate_update(  # noqa: PLR0913 one keyword for each edited setting
+        self,
+        certificate: Certificate,
+        access: CertificateAccessFilter,
+        *,
+        names: Sequence[str],
+        issuer: str,
+        key_type: str,
+        csr: str,
+        reuse_key: bool | None,
+        revoke: RevocationReason | None,
+        move_to: str = "",
+    ) -> Impact:
+        """Return the impact of reissuing a certificate. Raises InvalidRequest for an unreadable CSR.
+
+        `key_type` is that of a key which the server generates. If `key_type` and `csr` are empty, the key is not
+        edited. `revoke` is the reason for which the current certificate is revoked, if any. If `reuse_key` is None,
+        that setting is not edited. If `issuer` is empty, the issuer is not edited.
+        """
+        is_new_issuer = bool(issuer) and (issuer != certificate.issuer or certificate.renewer is Renewer.PERSON)
+        ordering_issuer = issuer if is_new_issuer else certificate.next_issuer
+        verdict = self._check_edit(certificate, names, move_to or ordering_issuer, csr)
+        dependents = await self._analyzer.list_flaw_dependents(certificate, verdict)
+        warnings: list[str] = []
+        if revoke is not None:
+            dependents = dependents or await self._analyzer.list_dependents(certificate, ImpactAction.REPLACE)
+            (warnings,) = await self._side_effects.describe_revocation([[certificate]], access)
+        if revoke is RevocationReason.keyCompromise or _changes_key(certificate, key_type, csr):
+            warnings += await self._side_effects.describe_key_replacement([certificate])
+        elif certificate.reuse_key and reuse_key is False:
+            warnings.append(
+                f"Without 'reuse_key', the pinned key of {shorten_id(certificate.key)} is replaced when the "
+                "certificate is reissued or renewed. TLSA records and key pins that name the old key then stop "
+                "matching."
+            )
+        warnings += describe_flaws(verdict)
+        edited = _apply_edit(certificate, names, issuer, csr)
+        cut_off, receiving_hosts = await self._split_holders_by_access(certificate, edited)
+        cut_off_labels = {dependent.label for dependent in cut_off}
+        if revoke is not None:
+            cut_off = [replace(dependent, outage_at=self._deps.clock.now()) for dependent in cut_off]
+        dependents = [dependent for dependent in dependents if dependent.label not in cut_off_labels] + cut_off
+        warnings += _describe_gained_names(certificate, edited, receiving_hosts)
+        records = await self._analyzer.describe_unharmed_holders(certificate, dependents)
+        impact = self._analyzer.summarize("certificate", certificate.key, dependents, records=records)
+        return replace(impact, serial=certificate.serial, warnings=warnings)
+
+    async def analyze_issuer_change(self, certificate: Certificate, issuer: str) -> Impact:
+        """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
+        verdict = self._check_edit(certificate, [certificate.domain, certificate.san], issuer)
+        return await self._analyzer.analyze_verdict(certificate, verdict)
+
+    async def analyze_finished_renewal(self, previous: Certificate, renewed: Certificate) -> Impact | None:
+        """Return the impact of the names and the CA that a requested renewal has accepted, or None."""
+        verdict = self._check_edit(previous, [renewed.domain, renewed.san], renewed.actual_issuer)
+        return await self._analyzer.analyze_verdict(previous, verdict) if verdict.flaws else None
+
+    async def report_dropped_names(self, previous: Certificate, names: Sequence[str], caller: Token) -> Impact | None:
+        """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
+
+        There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
+        if the edit only removes names that were just added. Raises OutcomeUnknown if the alert can't be stored.
+        """
+        verdict = self._check_edit(previous, names)
+        if not verdict.lost_names:
+            return None
+        holders = await self._analyzer.list_holders_of_names(previous, set(verdict.lost_names))
+        affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
+        if affects_others and not await self._were_names_just_added(previous, verdict.lost_names):
+            loss = CertificateLoss(at=self._deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
+            async with write_batch() as batch:
+                await CertificateLosses(self._deps, LossKind.NAMES).record(batch, {previous.key: loss})
+        return await self._analyzer.analyze_verdict(previous, verdict)
+
+    async def analyze_new_rights(self, token: Token, narrowed: Token) -> Impact:
+        """Return the impact of giving a token other rights, on the holders that get certificates with that token."""
+        now = self._deps.clock.now()
+        dependents = [
+            holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now))
+            async for holder in CooperativeIterator(await self._token_users.list_holders(token))
+            if _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed)
+        ]
+        return self._analyzer.summarize("token", token.id, dependents)
+
+    async def _split_holders_by_access(
+        self, certificate: Certificate, edited: Certificate
+    ) -> tuple[list[Dependent], set[str]]:
+        """Return the holders that can't get an edited certificate, and the names of the hosts that can."""
+        cut_off = []
+        receiving_hosts = set()
+        now = self._deps.clock.now()
+        async for holder in CooperativeIterator(await self._analyzer.list_holders(certificate)):
+            tokens = filter(None, map(self._deps.state.tokens.get, holder.token_ids))
+            readers = [token for token in tokens if _can_get_renewal(holder, token)]
+            if not readers:
+                continue
+            if not any(token.read_access.covers(edited) for token in readers):
+                cut_off.append(holder.to_dependent(_UNCOVERED_EDIT_EFFECT, holder.get_earliest_expiry(now)))
+            elif holder.kind is DependentKind.HOST and edited.csr and not certificate.csr:
+                cut_off.append(holder.to_dependent(_LOST_KEY_EFFECT, holder.get_earliest_expiry(now)))
+            elif holder.kind is DependentKind.HOST:
+                receiving_hosts.add(holder.name)
+        return cut_off, receiving_hosts
+
+    def _check_edit(self, certificate: Certificate, names: Sequence[str], issuer: str = "", csr: str = "") -> Verdict:
+        """Run the version check on the result of an edit. Invalid names are skipped: the edit itself reports them."""
+        identifiers = []
+        for name in parse_san_leniently(",".join(names)):
+            with suppress(InvalidRequest):
+                identifiers.append(parse_identifier(name))
+        checker = self._version_checker
+        candidate = Candidate(
+            names=identifiers,
+            ca=checker.find_configured_ca(issuer),
+            public_key=parse_csr(csr).public_key_info if csr else b"",
         )
-    warnings += describe_flaws(verdict)
-    edited = _apply_edit(certificate, names, issuer, csr)
-    cut_off, receiving_hosts = await _split_holders_by_access(analyzer, certificate, edited)
-    cut_off_labels = {dependent.label for dependent in cut_off}
-    if revoke is not None:
-        cut_off = [replace(dependent, outage_at=analyzer.deps.clock.now()) for dependent in cut_off]
-    dependents = [dependent for dependent in dependents if dependent.label not in cut_off_labels] + cut_off
-    warnings += _describe_gained_names(certificate, edited, receiving_hosts)
-    records = await analyzer.describe_unharmed_holders(certificate, dependents)
-    impact = analyzer.summarize("certificate", certificate.key, dependents, records=records)
-    return replace(impact, serial=certificate.serial, warnings=warnings)
+        return checker.check(StoredCertificate(certificate=certificate), candidate)
+
+    async def _were_names_just_added(self, certificate: Certificate, names: Collection[str]) -> bool:
+        """Return True if a certificate was just issued, and has earlier versions that cover none of the names."""
+        if abs(self._deps.clock.now() - from_unix_milliseconds(certificate.issued_at)) >= _UNDO_WINDOW:
+            return False
+        try:
+            versions = await self._revocations.read_own_versions(certificate.id)
+        except Unavailable:
+            return False
+        if any(version.stored is None for version in versions):
+            return False
+        records = (version.stored.certificate for version in versions if version.stored)
+        others = [record for record in records if record.serial != certificate.serial]
+        if not any(other.issued_at < certificate.issued_at for other in others):
+            return False
+        other_names = {name for other in others for name in parse_san_leniently(f"{other.domain},{other.san}")}
+        return not any(name in other_names or is_name_covered(other_names, name) for name in names)
 
 
 def _apply_edit(certificate: Certificate, names: Sequence[str], issuer: str, csr: str) -> Certificate:
@@ -93,27 +199,6 @@ def _apply_edit(certificate: Certificate, names: Sequence[str], issuer: str, csr
     return replace(edited, quoted_csr=encode_quoted_text(csr)) if csr else edited
 
 
-async def _split_holders_by_access(
-    analyzer: ImpactAnalyzer, certificate: Certificate, edited: Certificate
-) -> tuple[list[Dependent], set[str]]:
-    """Return the holders that can't get an edited certificate, and the names of the hosts that can."""
-    cut_off = []
-    receiving_hosts = set()
-    now = analyzer.deps.clock.now()
-    async for holder in CooperativeIterator(await analyzer.list_holders(certificate)):
-        tokens = filter(None, map(analyzer.deps.state.tokens.get, holder.token_ids))
-        readers = [token for token in tokens if _can_get_renewal(holder, token)]
-        if not readers:
-            continue
-        if not any(token.read_access.covers(edited) for token in readers):
-            cut_off.append(holder.to_dependent(_UNCOVERED_EDIT_EFFECT, holder.get_earliest_expiry(now)))
-        elif holder.kind is DependentKind.HOST and edited.csr and not certificate.csr:
-            cut_off.append(holder.to_dependent(_LOST_KEY_EFFECT, holder.get_earliest_expiry(now)))
-        elif holder.kind is DependentKind.HOST:
-            receiving_hosts.add(holder.name)
-    return cut_off, receiving_hosts
-
-
 def _describe_gained_names(certificate: Certificate, edited: Certificate, hosts: set[str]) -> list[str]:
     current_names = collect_certificate_names(certificate.domain, certificate.san)
     gained_names = sorted(collect_certificate_names(edited.domain, edited.san) - current_names)
@@ -123,90 +208,10 @@ def _describe_gained_names(certificate: Certificate, edited: Certificate, hosts:
     return [f"These hosts get a key that is also valid for {names}: {format_truncated_name_list(sorted(hosts))}."]
 
 
-async def analyze_issuer_change(analyzer: ImpactAnalyzer, certificate: Certificate, issuer: str) -> Impact:
-    """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
-    verdict = _check_edit(analyzer, certificate, [certificate.domain, certificate.san], issuer)
-    return await analyzer.analyze_verdict(certificate, verdict)
-
-
-async def analyze_finished_renewal(
-    analyzer: ImpactAnalyzer, previous: Certificate, renewed: Certificate
-) -> Impact | None:
-    """Return the impact of the names and the CA that a requested renewal has accepted; None if there is no impact."""
-    verdict = _check_edit(analyzer, previous, [renewed.domain, renewed.san], renewed.actual_issuer)
-    return await analyzer.analyze_verdict(previous, verdict) if verdict.flaws else None
-
-
-def _check_edit(
-    analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str], issuer: str = "", csr: str = ""
-) -> Verdict:
-    """Run the version check on the result of an edit. Invalid names are skipped: the edit itself reports them."""
-    identifiers = []
-    for name in parse_san_leniently(",".join(names)):
-        with suppress(InvalidRequest):
-            identifiers.append(parse_identifier(name))
-    checker = analyzer.version_checker
-    candidate = Candidate(
-        names=identifiers,
-        ca=checker.find_configured_ca(issuer),
-        public_key=parse_csr(csr).public_key_info if csr else b"",
-    )
-    return checker.check(StoredCertificate(certificate=certificate), candidate)
-
-
 def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
     if csr:
         return not (certificate.csr and csrs_have_same_key(certificate.csr, csr))
     return bool(key_type) and (bool(certificate.csr) or key_type.lower() != get_key_type(certificate))
-
-
-async def _were_names_just_added(analyzer: ImpactAnalyzer, certificate: Certificate, names: Collection[str]) -> bool:
-    """Return True if a certificate was just issued, and has earlier versions, none of which covers any of the names."""
-    if abs(analyzer.deps.clock.now() - from_unix_milliseconds(certificate.issued_at)) >= _UNDO_WINDOW:
-        return False
-    try:
-        versions = await analyzer.revocations.read_own_versions(certificate.id)
-    except Unavailable:
-        return False
-    if any(version.stored is None for version in versions):
-        return False
-    records = (version.stored.certificate for version in versions if version.stored)
-    others = [record for record in records if record.serial != certificate.serial]
-    if not any(other.issued_at < certificate.issued_at for other in others):
-        return False
-    other_names = {name for other in others for name in parse_san_leniently(f"{other.domain},{other.san}")}
-    return not any(name in other_names or is_name_covered(other_names, name) for name in names)
-
-
-async def report_dropped_names(
-    analyzer: ImpactAnalyzer, previous: Certificate, names: Sequence[str], caller: Token
-) -> Impact | None:
-    """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
-
-    There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
-    if the edit only removes names that were just added. Raises OutcomeUnknown if the alert can't be stored.
-    """
-    verdict = _check_edit(analyzer, previous, names)
-    if not verdict.lost_names:
-        return None
-    holders = await analyzer.list_holders_of_names(previous, set(verdict.lost_names))
-    affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
-    if affects_others and not await _were_names_just_added(analyzer, previous, verdict.lost_names):
-        loss = CertificateLoss(at=analyzer.deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
-        async with write_batch() as batch:
-            await CertificateLosses(analyzer.deps, LossKind.NAMES).record(batch, {previous.key: loss})
-    return await analyzer.analyze_verdict(previous, verdict)
-
-
-async def analyze_new_rights(analyzer: ImpactAnalyzer, token: Token, narrowed: Token) -> Impact:
-    """Return the impact of giving a token other rights, on the holders that get certificates with that token."""
-    now = analyzer.deps.clock.now()
-    dependents = [
-        holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now))
-        async for holder in CooperativeIterator(await analyzer.token_users.list_holders(token))
-        if _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed)
-    ]
-    return analyzer.summarize("token", token.id, dependents)
 
 
 def _can_get_renewal(holder: Holder, token: Token) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import attrs
+
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
@@ -13,12 +15,24 @@ from acme_manager.server.services.impact.holders import HolderFinder, MonitoredE
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.updates import UpdateAnalyzer
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
-def build_impact_analyzer(  # noqa: PLR0913 one parameter for each dependency
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ImpactServices:
+    """The services that predict what a change would break."""
+
+    analyzer: ImpactAnalyzer
+    updates: UpdateAnalyzer
+    holders: HolderFinder
+    token_users: TokenUserFinder
+    side_effects: SideEffectFinder
+
+
+def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
     downloads: DownloadedCopies,
     host_access: HostAccessInspector,
@@ -31,7 +45,7 @@ def build_impact_analyzer(  # noqa: PLR0913 one parameter for each dependency
     reports: HostReportRegistry,
     fetches: CertificateFetchLog,
     endpoints: MonitoredEndpoints,
-) -> ImpactAnalyzer:
+) -> ImpactServices:
     """Build the impact analyzer."""
     deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
     holders = HolderFinder(
@@ -45,16 +59,28 @@ def build_impact_analyzer(  # noqa: PLR0913 one parameter for each dependency
         acme_clients=acme_clients,
         endpoints=endpoints,
     )
-    return ImpactAnalyzer(
+    token_users = TokenUserFinder(
+        deps=deps, holders=holders, acme_clients=acme_clients, reports=reports, fetches=fetches
+    )
+    analyzer = ImpactAnalyzer(
         deps=deps,
         holders=holders,
-        token_users=TokenUserFinder(
-            deps=deps, holders=holders, acme_clients=acme_clients, reports=reports, fetches=fetches
-        ),
+        token_users=token_users,
         reports=reports,
         downloads=downloads,
         revocations=revocations,
         fetches=fetches,
         side_effects=side_effects,
         version_checker=version_checker,
+    )
+    updates = UpdateAnalyzer(
+        deps=deps,
+        analyzer=analyzer,
+        side_effects=side_effects,
+        token_users=token_users,
+        version_checker=version_checker,
+        revocations=revocations,
+    )
+    return ImpactServices(
+        analyzer=analyzer, updates=updates, holders=holders, token_users=token_users, side_effects=side_effects
     )

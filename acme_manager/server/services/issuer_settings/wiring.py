@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 
+import attrs
+
 from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.relations import Relation
@@ -31,24 +33,36 @@ _IMPORT_RETRY_SECONDS = 10.0
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
 
 
-def register_initial_entries_import(deps: NodeDeps, service: IssuerSettingsService, audit: AuditLog) -> None:
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class IssuerSettingsServices:
+    """The services for the issuers and DNS credentials that are kept in storage."""
+
+    actions: IssuerSettingsService
+    store: IssuerSettingsStore
+    validator: IssuerSettingsValidator
+    change_impact: SettingsImpactAnalyzer
+    dns_status: DnsStatusRecords
+    losses: CertificateLosses
+
+
+def register_initial_entries_import(deps: NodeDeps, services: IssuerSettingsServices, audit: AuditLog) -> None:
     """Let the leader store the entries that `init` has left on this node, if there are any."""
     context = deps.context
     config_path = str(context.sources.config_path.absolute())
     path = locate_initial_entries(ServerInstallationPaths.from_flags(config_path, context.flags.env_config_path))
     if os.path.lexists(path):
-        importer = InitialEntriesImporter(path=path, store=service.store, validator=service.validator, audit=audit)
+        importer = InitialEntriesImporter(path=path, store=services.store, validator=services.validator, audit=audit)
         deps.tasks.on_leader.add_periodic_worker(_IMPORT_RETRY_SECONDS, "initial issuers", importer.import_entries)
 
 
-def build_issuer_settings_service(
+def build_issuer_settings_services(
     deps: NodeDeps,
     store: IssuerSettingsStore,
     impact: ImpactAnalyzer,
     version_checker: VersionChecker,
     versions: CertificateVersionStore,
     clean_up_deleted_credentials: Callable[[str], Awaitable[None]],
-) -> IssuerSettingsService:
+) -> IssuerSettingsServices:
     """Create the service. Starts nothing."""
     tasks = deps.tasks
     tasks.add_subscriptions(store.subscribed)
@@ -76,12 +90,23 @@ def build_issuer_settings_service(
     tasks.on_leader.add_periodic_worker(
         _IDENTITIES_INTERVAL_SECONDS, "issuer identities", store.identities.record_config, config_changed
     )
-    return IssuerSettingsService(
+    validator = IssuerSettingsValidator(deps, store)
+    losses = CertificateLosses(deps, LossKind.DNS_CREDENTIALS)
+    change_impact = SettingsImpactAnalyzer(deps, impact, dns_status, version_checker, versions)
+    actions = IssuerSettingsService(
         settings=settings,
         store=store,
-        validator=IssuerSettingsValidator(deps, store),
-        losses=CertificateLosses(deps, LossKind.DNS_CREDENTIALS),
-        change_impact=SettingsImpactAnalyzer(deps, impact, dns_status, version_checker, versions),
+        validator=validator,
+        losses=losses,
+        change_impact=change_impact,
         dns_status=dns_status,
         clean_up_deleted_credentials=clean_up_deleted_credentials,
+    )
+    return IssuerSettingsServices(
+        actions=actions,
+        store=store,
+        validator=validator,
+        change_impact=change_impact,
+        dns_status=dns_status,
+        losses=losses,
     )

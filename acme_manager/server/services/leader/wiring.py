@@ -26,6 +26,7 @@ class LeaderServices:
     """The services that a new leader runs at the start of its term."""
 
     reconciler: StorageReconciler
+    snapshot: IndexSnapshot
     rollbacks: StorageRollbackTracker
 
 
@@ -74,7 +75,7 @@ def make_leader_services(
     _schedule_collection_tasks(deps)
     # The worker of the index snapshot keeps its old name, which is a metric label.
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
-    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks)
+    return LeaderServices(reconciler=reconciler, snapshot=snapshot, rollbacks=rollbacks)
 
 
 def _schedule_collection_tasks(deps: NodeDeps) -> None:

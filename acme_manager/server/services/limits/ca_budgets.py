@@ -86,6 +86,10 @@ class CaRateLimitBudgets:
         """Return the current time of the clock that the budgets use."""
         return self._clock.now()
 
+    def list_issuer_names(self) -> list[str]:
+        """Return the names of the issuers that have a budget, which are all configured issuers."""
+        return list(self.settings.issuers)
+
     def get_limits(self, issuer: str) -> CaRateLimits:
         """Return an issuer's rate limits; no limits if it is no longer configured."""
         config = self.settings.issuers.get(issuer)
@@ -346,7 +350,7 @@ def report_issuer_budgets(budgets: CaRateLimitBudgets) -> Mapping[str, IssuerBud
     now = budgets.now()
     return {
         name: _summarize_ledger(budgets.get_limits(name), budgets.get_ledger(name), now)
-        for name in budgets.settings.issuers
+        for name in budgets.list_issuer_names()
     }
 
 
@@ -435,7 +439,7 @@ class BudgetCollector(Collector):
             labels=["issuer"],
         )
         now = self._budgets.now()
-        for name in self._budgets.settings.issuers:
+        for name in self._budgets.list_issuer_names():
             limits = self._budgets.get_limits(name)
             ledger = self._budgets.get_ledger(name)
             last_refill = dict[str, datetime]()

@@ -26,6 +26,7 @@ from acme_manager.server.services.certificate_store.store import CertificateStor
 from acme_manager.server.services.issuers.ca_identity import parse_ca_id
 from acme_manager.server.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
+from acme_manager.server.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
 
@@ -41,20 +42,21 @@ class IssuerHealthChecker:
         self,
         issuers: IssuerRegistry,
         issuer_health: IssuerHealthRegistry,
+        state: ClusterState,
         store: CertificateStore,
         changed: WakeupEvent,
     ) -> None:
         self._issuers = issuers
         self._issuer_health = issuer_health
         self._store = store
-        self._state = store.state
+        self._state = state
         # triggers another check
         self._changed = changed
         self._recorded_start_times: dict[str, float] = {}  # of the check behind each issuer's result
         self._other_ca_periods: dict[str, list[tuple[int, int]]] = {}  # by issuer, in Unix milliseconds
         self.check_in_progress = False
         self.blocked_by_storage = False  # a check needed the account while storage was unavailable
-        self._change_count_at_recount = store.state.certificates.change_count
+        self._change_count_at_recount = state.certificates.change_count
 
     async def check_all_issuers(self) -> None:
         """Check all CAs in parallel.

@@ -88,7 +88,7 @@ def make_health_services(
         {"state": state.check_loaded, "ring": partial(check_cluster_readiness, ring)},
         [probe_storage, probe_cluster_and_dependencies, rollback_probe],
     )
-    issuers = IssuerHealthChecker(deps.issuers, issuer_health, store, issuers_changed)
+    issuers = IssuerHealthChecker(deps.issuers, issuer_health, deps.state, store, issuers_changed)
     issuer_exchange = IssuerHealthExchange(deps)
     tasks.add_subscriptions(issuer_exchange.subscribed)
 

@@ -84,6 +84,7 @@ class NotificationDispatcher:
     """Sends the notifications that are due. Runs as a worker on every node."""
 
     alerts: AlertCollector
+    context: SystemAlertContext
     plans: RenewalPlanner
     notifier: Notifier
     silencer: Silencer
@@ -101,11 +102,6 @@ class NotificationDispatcher:
     def __attrs_post_init__(self) -> None:
         self._sent_attribute = NodeAttribute(self.deps.ring, "told")
         self._history = self.deps.collections.open(SENT_NOTIFICATIONS)
-
-    @property
-    def context(self) -> SystemAlertContext:
-        """The inputs of system alerts: the node, its cluster and its CAs."""
-        return self.alerts.context
 
     def is_delivery_failing(self, receiver_name: str) -> bool:
         """Return True if the last notification reached no recipient, or a failure of any leader awaits its retry."""

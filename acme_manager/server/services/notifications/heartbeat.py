@@ -13,7 +13,10 @@ from acme_manager.common.errors import Unavailable
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.notifiers.heartbeat import send_heartbeat
 from acme_manager.server.notifiers.send import NotificationFailed
+from acme_manager.server.services.alerts.alerts import AlertCollector
+from acme_manager.server.services.alerts.system import SystemAlertContext
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
+from acme_manager.server.services.notifications.notifier import Notifier
 
 _log = structlog.get_logger(__name__)
 
@@ -34,6 +37,9 @@ class Heartbeat:
     """Runs on the leader. Failures are logged as warnings, which raise an alert when they recur."""
 
     _dispatcher: NotificationDispatcher
+    _notifier: Notifier
+    _alerts: AlertCollector
+    _context: SystemAlertContext
     _accepted_url: str | None = None  # of the last attempt; None after a failure, and empty without a URL
 
     async def run(self) -> None:
@@ -49,7 +55,7 @@ class Heartbeat:
                 self._log_obstacle(_Obstacle(f"internal error ({type(error).__name__}). Please report this as a bug"))
 
     async def _send_if_working(self) -> None:
-        config = self._dispatcher.context.settings.config
+        config = self._context.settings.config
         url = config.common.heartbeat_url
         if url:
             obstacle = await self._find_renewal_blocker() or self._find_stalled_worker() or self._find_receiver_fault()
@@ -63,14 +69,14 @@ class Heartbeat:
 
     async def _find_renewal_blocker(self) -> _Obstacle | None:
         """Find a problem that stops all renewals. Notifications report the failure of a CA or a DNS provider."""
-        for problem in await self._dispatcher.alerts.list_blocking_problems():
+        for problem in await self._alerts.list_blocking_problems():
             if any(blockage.stops_all_renewals for blockage in problem.blocks):
                 return _Obstacle(f"renewals are blocked by the problem '{problem.key}'", problem.code)
         return None
 
     def _find_stalled_worker(self) -> _Obstacle | None:
         """Find a worker that has failed or hangs. A run that hangs is never overdue, so it has no alert of its own."""
-        context = self._dispatcher.context
+        context = self._context
         runs = {run.worker: run for run in context.worker_runs.latest_runs() if run.node == context.cluster.name}
         for worker in _REQUIRED_WORKERS:
             run = runs.get(worker)
@@ -84,7 +90,7 @@ class Heartbeat:
 
     def _find_receiver_fault(self) -> _Obstacle | None:
         """Find a reason why administrators may miss alerts. They are notified when an owner's receiver fails."""
-        receivers = [receiver for receiver in self._dispatcher.notifier.receivers if not receiver.owners]
+        receivers = [receiver for receiver in self._notifier.receivers if not receiver.owners]
         if not receivers:
             return _Obstacle("no receiver gets the alerts of all owners: add or resume such a receiver")
         failing = [receiver.name for receiver in receivers if self._dispatcher.is_delivery_failing(receiver.name)]

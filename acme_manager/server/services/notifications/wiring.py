@@ -9,7 +9,7 @@ from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.clock_skew import ClockJumpDetector
 from acme_manager.domain.notifications.schedule import Notification
 from acme_manager.domain.refs import ObjectKind
-from acme_manager.server.services.alerts.alerts import AlertCollector
+from acme_manager.server.services.alerts.wiring import AlertServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
@@ -26,7 +26,7 @@ _CLOCK_COMPARISON_SECONDS = 25.0  # the clock monitor needs one run to notice a 
 
 def make_notifier_and_dispatcher(
     deps: NodeDeps,
-    alerts: AlertCollector,
+    alerts: AlertServices,
     plans: RenewalPlanner,
     audit: AuditLog,
     receivers: ReceiverStore,
@@ -54,7 +54,8 @@ def make_notifier_and_dispatcher(
             audit.record_system_action("problem.begin", host, detail=message.title)
 
     dispatcher = NotificationDispatcher(
-        alerts=alerts,
+        alerts=alerts.collector,
+        context=alerts.context,
         plans=plans,
         notifier=notifier,
         silencer=silencer,
@@ -76,5 +77,5 @@ def make_notifier_and_dispatcher(
         deps.tasks.on_every_node.add_periodic_worker(
             interval, "notifications", send_due_notifications, receivers_changed
         )
-        deps.tasks.on_leader.add_loops(Heartbeat(dispatcher).run)
+        deps.tasks.on_leader.add_loops(Heartbeat(dispatcher, notifier, alerts.collector, alerts.context).run)
     return notifier

@@ -298,7 +298,7 @@ class PrivateCaService:
         await store_audit_intent(f"serial {serial:x}")
         for signer in unlisted:  # nothing tells which of them has issued the certificate
             await ca.revoker.revoke_serials(signer, {serial: now})
-        await ca.records.announce_change()
+        await PrivateCaRecords(self._deps.collections).announce_change()
         return Revoked(serial=f"{serial:x}", subject="", already_revoked=not unlisted)
 
     async def _find_certificate_by_serial(
@@ -432,13 +432,13 @@ class PrivateCaService:
             raise InvalidRequest(f"issuer '{issuer}' still has this root: retire the root without 'lost'", "lost")
         lost = Fingerprints((normalized,))
         await self._deps.collections.open(LOST_ROOTS).edit("", partial(merge_fingerprints, other=lost))
-        await ca.records.announce_change()
+        await PrivateCaRecords(self._deps.collections).announce_change()
         return normalized
 
     async def _publish_roots(self, ca: EnginePrivateCa) -> None:
         if ca.built_in and self._maintainer:
             await self._maintainer.run_once()
-        await ca.records.announce_change()
+        await PrivateCaRecords(self._deps.collections).announce_change()
         self._revalidator.check_now.notify()
 
     async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:

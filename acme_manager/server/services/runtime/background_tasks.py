@@ -429,10 +429,17 @@ class WorkerGroup:
 class BackgroundTasks:
     """Holds all background tasks of a node. `loaded` is set once a starting node may use storage."""
 
-    def __init__(self, runs: WorkerRunTracker, dependencies: DependencyHealthTracker, loaded: trio.Event) -> None:
+    def __init__(
+        self,
+        runs: WorkerRunTracker,
+        dependencies: DependencyHealthTracker,
+        loaded: trio.Event,
+        is_leader: Callable[[], bool],
+    ) -> None:
         self.runs = runs
         self.dependencies = dependencies
         self._loaded = loaded
+        self._is_leader = is_leader
         self.on_every_node = WorkerGroup(runs)
         self.on_leader = WorkerGroup(runs, leader_only=True)
         """Tasks that start once a new leader knows which certificates exist."""
@@ -461,7 +468,7 @@ class BackgroundTasks:
 
     async def _run_map_cleanups(self) -> None:
         for cleanup in self.map_cleanups:
-            if self.runs.ring.is_leader():
+            if self._is_leader():
                 await cleanup()
 
     def add_dependency_monitor(

@@ -32,7 +32,7 @@ _CHOICE_FIELD_PREFIX = "choice-"  # followed by the ID of a credential
 async def show_offboarding_page() -> Response:
     """Ask whom to offboard, and list the offboarded users."""
     viewer = await require_admin_or_auditor()
-    offboarded = current_services().access.offboarding.users.list_offboarded()
+    offboarded = current_services().access.offboarded_users.list_offboarded()
     return await render_page("access/offboarding.html", viewer, page=await paginate(offboarded, attrgetter("sort_key")))
 
 
@@ -50,15 +50,15 @@ async def show_offboard_form(viewer: Viewer, form: Form, error: BaseException | 
     """Show what a person has obtained, and let an administrator choose what to hand over."""
     viewer.require_admin_or_auditor()
     person = parse_person(form["user"], form["api_key"])
-    offboarding = current_services().access.offboarding
+    access = current_services().access
     return await render_page(
         "access/offboard.html",
         viewer,
         person=person,
         review=await review_access(viewer, user=form["user"], api_key=form["api_key"], token="", team=""),
-        is_offboarded=not person.has_api_key and offboarding.users.is_offboarded(person.name),
-        invited_namesake=offboarding.find_invited_namesake(person),
-        has_valid_api_key=offboarding.reviewer.has_valid_api_key(person),
+        is_offboarded=not person.has_api_key and access.offboarded_users.is_offboarded(person.name),
+        invited_namesake=access.offboarding.find_invited_namesake(person),
+        has_valid_api_key=access.reviewer.has_valid_api_key(person),
         form=form,
         failure=error,
     )

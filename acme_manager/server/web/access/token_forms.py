@@ -26,7 +26,6 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.http_server.endpoint import current_server_endpoint
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.access.tokens.installs import apply_installs
 from acme_manager.server.services.access.tokens.validation import normalize_token_params
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.server.web.access.token_coverage import (
@@ -119,7 +118,7 @@ async def preview_coverage(params: TokenParams, token: Token | None, chosen: Seq
                 machine=params.machine,
             )
             installs = None if token and token.has_copied_patterns else chosen or params.installs
-            edited = apply_installs(current_services().impact.deps, edited, token, installs)
+            edited = current_services().access.tokens.builder.apply_installs(edited, token, installs)
             return await compute_token_coverage(edited.granted_access)
     except InvalidRequest:
         return None

@@ -63,7 +63,6 @@ from acme_manager.server.services.certificates.choices import RequestFormChoices
 from acme_manager.server.services.hosts.access.inspector import HostToken
 from acme_manager.server.services.hosts.status.queries import DeploymentPage
 from acme_manager.server.services.impact.model import Impact, ImpactAction
-from acme_manager.server.services.impact.updates import analyze_certificate_update, report_dropped_names
 from acme_manager.server.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.server.services.private_ca.purposes import CertificatePurpose
 from acme_manager.server.web.access.approvals import parse_approval_purpose, queue_for_approval
@@ -442,7 +441,7 @@ async def _begin_update(
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
     current_request().changes_only_memory = bool(reissue_fields)
-    await report_dropped_names(current_services().impact, certificate, [params.domain, params.san], caller)
+    await current_services().update_impact.report_dropped_names(certificate, [params.domain, params.san], caller)
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 
@@ -501,8 +500,7 @@ async def _analyze_rename(viewer: Viewer, current: Certificate, name: str) -> Im
 
 
 async def _analyze_update(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
-    impact = await analyze_certificate_update(
-        current_services().impact,
+    impact = await current_services().update_impact.analyze_certificate_update(
         current,
         viewer.read_access,
         names=[params.domain, params.san],

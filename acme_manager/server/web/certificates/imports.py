@@ -14,7 +14,6 @@ from acme_manager.server.actions.certificates import imports
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.actions.certificates.request_defaults import complete_update
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.impact.updates import analyze_issuer_change
 from acme_manager.server.services.imports.automation import build_order_params
 from acme_manager.server.services.imports.review import ImportNotConfirmed
 from acme_manager.server.services.imports.uploads import UploadedFile
@@ -158,8 +157,8 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     dns_challenge, http_challenge = parse_challenge_fields(form)
     params = AutomationParams(issuer=form["new_issuer"], dns_challenge=dns_challenge, http_challenge=http_challenge)
     caller = viewer.get_acting_token(certificate.owner)
-    analyzer = current_services().impact
-    impact = await analyze_issuer_change(analyzer, certificate, params.issuer)
+    analyzer = current_services().update_impact
+    impact = await analyzer.analyze_issuer_change(certificate, params.issuer)
     require_confirmed_impact(form, impact)
     order, notes = await complete_update(viewer, caller, build_order_params(certificate, params), certificate)
     if notes:

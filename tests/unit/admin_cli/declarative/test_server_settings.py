@@ -183,5 +183,5 @@ async def test_restoring_a_deleted_issuer_reissues_no_certificate(secret_dir):
         await site.apply(FILE, secret_dir)
         await site.run("certificate", None, "request", "a.lab.example", "--issuer=main", "--owner=web")
         exported = (await site.run("export")).stdout
-        await site.services.issuer_settings.delete_issuer("main", force=True)
+        await site.services.issuer_settings.actions.delete_issuer("main", force=True)
         assert "Plan: 1 to create." in (await site.run("diff", exported)).stdout

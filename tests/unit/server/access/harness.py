@@ -565,7 +565,7 @@ STORED_DNS_CREDENTIALS = {
 
 
 async def given_stored_issuer(scene: Scene) -> None:
-    await scene.services.issuer_settings.save_issuer("stored", IssuerParams(**STORED_ISSUER))
+    await scene.services.issuer_settings.actions.save_issuer("stored", IssuerParams(**STORED_ISSUER))
 
 
 async def given_successor_issuer(scene: Scene) -> None:
@@ -574,11 +574,13 @@ async def given_successor_issuer(scene: Scene) -> None:
 
 
 async def given_default_issuer(scene: Scene) -> None:
-    await scene.services.issuer_settings.set_default_issuer("test", is_default=True)
+    await scene.services.issuer_settings.actions.set_default_issuer("test", is_default=True)
 
 
 async def given_stored_dns_credentials(scene: Scene) -> None:
-    await scene.services.issuer_settings.save_dns_credentials("stored", DnsCredentialsParams(**STORED_DNS_CREDENTIALS))
+    await scene.services.issuer_settings.actions.save_dns_credentials(
+        "stored", DnsCredentialsParams(**STORED_DNS_CREDENTIALS)
+    )
 
 
 async def given_paused_operation(scene: Scene) -> None:

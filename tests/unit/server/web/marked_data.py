@@ -124,13 +124,13 @@ async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]
         api.services.issuer_health.record_check("test", None)
         _configure(api)
         issuer = IssuerParams(ca_dir_url="https://ca.test/planted", kid="zqkid<zqtag>", hmac="zqhidden")
-        await api.services.issuer_settings.save_issuer("planted", issuer)
+        await api.services.issuer_settings.actions.save_issuer("planted", issuer)
         credentials = DnsCredentialsParams(
             provider="rfc2136",
             zones=("planted.example",),
             fields={"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "key", "RFC2136_TSIG_SECRET": "zqhidden"},
         )
-        await api.services.issuer_settings.save_dns_credentials("planted", credentials)
+        await api.services.issuer_settings.actions.save_dns_credentials("planted", credentials)
         add_private_ca(api.harness.base, "private", RootOnlyEngine())
         planted = owners or (ALICE, BOB)
         for one in planted:

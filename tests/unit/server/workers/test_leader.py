@@ -63,6 +63,7 @@ async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliatio
             state=harness.state,
             jobs=harness.jobs,
             reconciler=harness.reconciler,
+            snapshot=harness.reconciler.snapshot,
             worker_runs=runs,
             on_reconciled=compared.append,
             reconcile_interval=1800,

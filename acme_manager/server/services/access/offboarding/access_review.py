@@ -351,7 +351,9 @@ class AccessReviewer:
         def is_selected(certificate: Certificate) -> bool:
             return has_downloadable_key(certificate) or has_own_key(certificate)
 
-        await downloaded.search(self.shared_keys, history.iter_downloads(token_ids), has_downloadable_key)
+        await downloaded.search(
+            self.deps.state, self.shared_keys, history.iter_downloads(token_ids), has_downloadable_key
+        )
         await with_server_key.add_filters(_select_by_keys(downloaded.ids_without_uid))
         downloadable = []
         requested_with_csr = []

@@ -14,6 +14,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.server.services.access.offboarding.access_history import KeyDownload
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.server.services.state.state import ClusterState
 
 _SEARCH_TIMEOUT_SECONDS = 5.0  # the next search continues with the keys that are known by then
 _MAX_CONCURRENT_READS = 4
@@ -34,7 +35,11 @@ class DownloadedKeys:
         return certificate.leaf_sha256 in self._fingerprints or (bool(self._uids) and certificate.ref.uid in self._uids)
 
     async def search(
-        self, finder: SharedKeyFinder, downloads: Iterable[KeyDownload], is_listed: Callable[[Certificate], bool]
+        self,
+        state: ClusterState,
+        finder: SharedKeyFinder,
+        downloads: Iterable[KeyDownload],
+        is_listed: Callable[[Certificate], bool],
     ) -> None:
         """Search for a limited time. Existing certificates that a review lists anyway (`is_listed`) are not read."""
         comparable = []
@@ -48,7 +53,7 @@ class DownloadedKeys:
             suppress(Unavailable, StorageDenied, InvalidRequest, ValueError, UnsupportedAlgorithm),
         ):
             if comparable:
-                await self._compare_keys(finder, comparable, is_listed)
+                await self._compare_keys(state, finder, comparable, is_listed)
             self.is_complete = True
         if not self.is_complete:
             async for download in CooperativeIterator(comparable):
@@ -65,7 +70,11 @@ class DownloadedKeys:
             self.ids_without_uid.add(download.certificate_key)
 
     async def _compare_keys(
-        self, finder: SharedKeyFinder, downloads: list[KeyDownload], is_listed: Callable[[Certificate], bool]
+        self,
+        state: ClusterState,
+        finder: SharedKeyFinder,
+        downloads: list[KeyDownload],
+        is_listed: Callable[[Certificate], bool],
     ) -> None:
         key_hashes = {download.key_hash for download in downloads}
         downloaded_uids = {download.uid for download in downloads}
@@ -78,7 +87,7 @@ class DownloadedKeys:
         # The server generates no key twice. With `reuse_key`, a key may come from an earlier import.
         to_read = []
         with_csr = []
-        async for certificate in finder.deps.state.certificates.iter_records_cooperatively():
+        async for certificate in state.certificates.iter_records_cooperatively():
             if is_listed(certificate):
                 continue
             if certificate.imported or certificate.reuse_key or certificate.ref.uid in downloaded_uids:

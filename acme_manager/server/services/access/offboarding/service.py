@@ -31,7 +31,7 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.pending_requests import PendingRequests
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.users.management import ActingAdministrator, UserManagement
-from acme_manager.server.services.access.users.store import User, UserRole
+from acme_manager.server.services.access.users.store import User, UserDirectory, UserRole
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.collections.declaration import Declaration, Retention
@@ -120,6 +120,7 @@ class Offboarding:
     deps: NodeDeps
     users: OffboardedUsers
     invited_users: UserManagement
+    directory: UserDirectory
     reviewer: AccessReviewer
     tokens: Tokens
     invitations: InvitationStore
@@ -132,7 +133,7 @@ class Offboarding:
         """Return the invited user who has the name of an SSO user."""
         if person.has_api_key:
             return None
-        return self.invited_users.directory.find_actor(Person(person.name, has_api_key=True).actor_name)
+        return self.directory.find_actor(Person(person.name, has_api_key=True).actor_name)
 
     async def offboard(self, request: OffboardingRequest, record: AuditRecorder) -> OffboardingResult:
         """Offboard a person. Raises InvalidRequest, NotFound and Conflict before any change, and storage errors."""
@@ -170,7 +171,7 @@ class Offboarding:
         has_access = (
             self.reviewer.has_valid_api_key(person) if person.has_api_key else not self.users.is_offboarded(person.name)
         )
-        user = self.invited_users.directory.find_actor(person.actor_name)
+        user = self.directory.find_actor(person.actor_name)
         is_removed_or_demoted = user is None or (user.uid == pending.demoted_uid and user.role is UserRole.VIEWER)
         if has_access or not is_removed_or_demoted:
             return  # the request had no effect, or the person was readmitted

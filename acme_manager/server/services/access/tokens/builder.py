@@ -208,3 +208,7 @@ class TokenBuilder:
             account_generation=provenance.account_generation + int(end_acme_accounts),
         )
         return attrs.evolve(token, stored_provenance=provenance)
+
+    def apply_installs(self, token: Token, old: Token | None, installs: Collection[str] | None) -> Token:
+        """Return a token with the bindings that `installs` asks for. Raises InvalidRequest."""
+        return apply_installs(self._deps, token, old, installs)

@@ -398,7 +398,7 @@ class Tokens:
 
     def create_path_listing(self) -> TokenPathListing:
         """Return the `listing` for a batch of revocations or removals. Without it, each of them lists all tokens."""
-        return TokenPathListing(self._writer.deps)
+        return TokenPathListing(self._deps)
 
     async def revoke_token(
         self, token_id: str, *, expected_version: str = "", listing: TokenPathListing | None = None

@@ -49,7 +49,7 @@ class ClockCauses:
             return time.timestamp() < facts.state.checked_at + OVERDUE_AFTER_SECONDS
         if isinstance(facts, TokenExpiry):
             return not facts.needs_alert(time)
-        backup = self._state.sources.context.backups.monitor.timer_record
+        backup = self._state.sources.context.last_backup.timer_record
         return problem.code == "backup" and backup is not None and not backup.is_overdue(time)
 
     def _is_certificate_fine_at(self, case: CertificateCase, time: datetime) -> bool:

@@ -20,7 +20,7 @@ from acme_manager.server.services.alerts.system import SystemAlertContext
 def get_dns_provider(context: SystemAlertContext, certificate: Certificate) -> str:
     """Return the provider or credentials that a certificate's challenge names; empty if it uses none."""
     try:
-        challenge, _ = context.renewability.current_rule.issuers.resolve_challenges(certificate)
+        challenge, _ = context.issuers.resolve_challenges(certificate)
     except InvalidRequest:  # the issuer is not configured, or has no default challenge
         return ""
     return split_challenge_type_and_provider(challenge)[1]

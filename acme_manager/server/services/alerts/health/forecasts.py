@@ -92,7 +92,7 @@ def _explain_host_outage(sources: ProblemSources, outage: PredictedOutage) -> Al
     if sources.deps.state.certificates.get(outage.certificate) is None:
         title = f"{outage.host} serves a certificate that this server no longer has"
         return Alert(key=key, severity=Severity.WARN, title=title, page=page)
-    for host in sources.holders.reports.reports_of_host(owner, outage.host):
+    for host in sources.reports.reports_of_host(owner, outage.host):
         refusal = find_refusal(host, sources.deps.state.tokens, sources.deps.clock.now())
         if refusal:
             return build_runbook_alert(key, refusal.reason.value, outage.host, page=page)

@@ -23,7 +23,7 @@ def find_backup_problems(context: SystemAlertContext) -> Iterator[Problem]:
             reason=reason,
             fix=Fix("backups", "Show backups"),
         )
-    record = context.backups.monitor.timer_record
+    record = context.last_backup.timer_record
     # Backups on the own disk are no replacement for a timer, whose files may be copied to another machine.
     if not context.backups.makes_copies and record is not None and record.is_overdue(context.clock.now()):
         reason = "The scheduled backup is overdue" if record.last else "No backup has succeeded yet"

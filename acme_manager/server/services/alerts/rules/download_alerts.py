@@ -20,7 +20,7 @@ async def find_outdated_downloads(state: NodeState) -> Sequence[Problem]:
     problems = list[Problem]()
     async for row in CooperativeIterator(state.unhealthy_rows):
         if row.has_reason((ReasonCode.COPY_OUTDATED,)):
-            statuses = state.sources.holders.downloads.list_statuses(row.certificate, state.now)
+            statuses = state.sources.downloads.list_statuses(row.certificate, state.now)
             problems += [_build_problem(row.certificate, status) for status in statuses if status.reminded_since]
     return problems
 

@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import (
     HostDeployment,
     HostEvaluator,
@@ -26,6 +27,7 @@ from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.hosts.status.queries import DeploymentPage, HostPage, HostQuery, HostTotals
 from acme_manager.server.services.hosts.status.row import HostRow
+from acme_manager.server.services.state.state import ClusterState
 
 _OUTDATED_AGENT_SEARCH_TEXT = "outdated agent"
 _STATUS_ORDER = tuple(HostDeploymentStatus)
@@ -37,9 +39,17 @@ class HostCatalogue:
     `get_offered_version` returns the version to which agents can upgrade; empty if this server has no packages.
     """
 
-    def __init__(self, evaluator: HostEvaluator, indexes: HostIndexes, get_offered_version: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        evaluator: HostEvaluator,
+        indexes: HostIndexes,
+        state: ClusterState,
+        reports: HostReportRegistry,
+        get_offered_version: Callable[[], str],
+    ) -> None:
         self._evaluator = evaluator
-        self._reports = evaluator.reports
+        self._reports = reports
+        self._state = state
         self._indexes = indexes
         self._get_offered_version = get_offered_version
         self.evaluate_deployment = evaluator.evaluate_deployment
@@ -153,7 +163,7 @@ class HostCatalogue:
         self, access: CertificateAccessFilter, owner: str, installed: InstalledCertificate
     ) -> bool:
         """Return True if an installed certificate is visible. If the server lacks it, the reported names decide."""
-        certificate = self._evaluator.state.certificates.get(installed.build_certificate_key(owner))
+        certificate = self._state.certificates.get(installed.build_certificate_key(owner))
         if certificate is None and not installed.domain:
             return True
         return self._evaluator.is_covered(owner, installed, access)

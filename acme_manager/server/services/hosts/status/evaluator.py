@@ -440,7 +440,7 @@ class HostEvaluator:
             revoked = self.reports.has_revoked_version(installed, facts.certificate)
             untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
         else:
-            revoked = self.reports.serials.look_up(normalize_serial(installed.serial)).is_revoked
+            revoked = self.state.serials.look_up(normalize_serial(installed.serial)).is_revoked
             untrusted = self.reports.is_serial_untrusted(installed.serial)
         has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
         if revoked or untrusted or has_leaked_key:
@@ -491,7 +491,7 @@ class HostEvaluator:
             until = served.end
             severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
             due = get_agent_request_deadline(installed) or now
-            revoked = self.reports.serials.look_up(normalize_serial(served.serial)).is_revoked
+            revoked = self.state.serials.look_up(normalize_serial(served.serial)).is_revoked
             if revoked:
                 severity = Severity.BAD
                 until = None

@@ -7,18 +7,21 @@ from typing import Any
 
 import structlog
 
+from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import PeriodicYielder
 from acme_manager.common.util.sorted_groups import SortedGroups
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
 from acme_manager.domain.health.health import HealthLevel, HealthReason
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator, HostState, parse_host_alert_key
 from acme_manager.server.services.hosts.status.health import build_certificate_outage_reason
 from acme_manager.server.services.hosts.status.outages import HostOutage, OutagePhase
 from acme_manager.server.services.hosts.status.problems import HostProblemKind
 from acme_manager.server.services.hosts.status.row import Dependency, HostRow, Input, build_host_row
 from acme_manager.server.services.runtime.transitions import TransitionSchedule
+from acme_manager.server.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
 
@@ -34,8 +37,18 @@ class HostIndex:
     from the end of `refresh` until the next checkpoint. Unless noted otherwise, they list the most urgent host first.
     """
 
-    def __init__(self, evaluator: HostEvaluator, access: CertificateAccessFilter) -> None:
+    def __init__(
+        self,
+        evaluator: HostEvaluator,
+        state: ClusterState,
+        reports: HostReportRegistry,
+        clock: Clock,
+        access: CertificateAccessFilter,
+    ) -> None:
         self._evaluator = evaluator
+        self._state = state
+        self._reports = reports
+        self._clock = clock
         self._access = access
         self._rows: dict[str, HostRow] = {}
         self._outdated_keys = set[str]()
@@ -54,7 +67,7 @@ class HostIndex:
         self._by_outage_phase = SortedGroups(_place_by_outage_phase)
         self._by_problem = SortedGroups(_place_by_problem)
         self._problems_by_kind = SortedGroups(_place_problem_by_kind)
-        self.invalidate_hosts(evaluator.reports.all_reports())
+        self.invalidate_hosts(reports.all_reports())
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -76,7 +89,7 @@ class HostIndex:
 
     async def refresh(self) -> None:
         """Rebuild the outdated rows, letting other tasks run in between."""
-        self._outdated_keys.update(self._transitions.pop_outdated(self._evaluator.clock.now().timestamp()))
+        self._outdated_keys.update(self._transitions.pop_outdated(self._clock.now().timestamp()))
         checkpoints = PeriodicYielder()
         while self._outdated_keys:
             for key in sorted(self._outdated_keys):  # neighbors are inserted much faster than random rows
@@ -141,12 +154,14 @@ class HostIndex:
 
     def _build_row(self, key: str) -> HostRow | None:
         self._transitions.forget(key)
-        host = self._evaluator.reports.all_reports().get(key)
+        host = self._reports.all_reports().get(key)
         if host is None:
             return None
-        unix_now = self._evaluator.clock.now().timestamp()
+        unix_now = self._clock.now().timestamp()
         try:
-            result = build_host_row(self._evaluator, host, self._access, self._unavailable_issuers)
+            result = build_host_row(
+                self._evaluator, self._state, self._reports, self._clock, host, self._access, self._unavailable_issuers
+            )
         except Exception:  # noqa: BLE001 an unexpected report must not hide the other hosts
             _log.exception(
                 "internal error while computing the status of a host; the host may be missing from lists. Please "

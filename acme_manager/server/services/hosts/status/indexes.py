@@ -7,14 +7,17 @@ from datetime import UTC, datetime
 
 import trio
 
+from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.row import Input, remove_owner_from_key
 from acme_manager.server.services.settings import Settings
+from acme_manager.server.services.state.state import ClusterState
 
 _MIN_REFRESH_INTERVAL_SECONDS = 1.0
 _IDLE_REFRESH_SECONDS = 60.0
@@ -26,19 +29,28 @@ _MAX_RESTRICTED_ROWS = 20_000
 class HostIndexes:
     """The host indexes of this node. Each is built at its first use."""
 
-    def __init__(self, evaluator: HostEvaluator, settings: Settings) -> None:
-        self.evaluator = evaluator
+    def __init__(
+        self,
+        evaluator: HostEvaluator,
+        state: ClusterState,
+        reports: HostReportRegistry,
+        settings: Settings,
+        clock: Clock,
+    ) -> None:
+        self._evaluator = evaluator
+        self._state = state
+        self._reports = reports
+        self._clock = clock
         self._settings = settings
         self._config = settings.config
         self._indexes: dict[CertificateAccessFilter, HostIndex] = {}  # the least recently used first
         self._update_needed = WakeupEvent()
-        state = evaluator.state
         state.certificates.add_listener(self._on_certificate_changed)
         state.tokens.add_listener(lambda token_id: self._invalidate(Input.TOKEN, token_id))
         state.renewals.add_listener(lambda key: self._invalidate(Input.RENEWAL_STATE, key))
         state.directives.add_listener(lambda _id: self._invalidate(Input.RENEWAL_POLICY))
-        evaluator.reports.add_host_listener(self._on_host_changed)
-        evaluator.reports.add_revocation_listener(lambda serial: self._invalidate(Input.REVOCATION, serial))
+        reports.add_host_listener(self._on_host_changed)
+        reports.add_revocation_listener(lambda serial: self._invalidate(Input.REVOCATION, serial))
 
     async def get_index(
         self, access: CertificateAccessFilter, unavailable_issuers: Collection[str] | None = None
@@ -49,7 +61,7 @@ class HostIndexes:
         index = self._indexes.pop(access, None)
         is_new = index is None
         if index is None:
-            index = HostIndex(self.evaluator, access)
+            index = HostIndex(self._evaluator, self._state, self._reports, self._clock, access)
         self._indexes[access] = index
         if unavailable_issuers is not None:
             index.set_unavailable_issuers(unavailable_issuers)
@@ -69,20 +81,20 @@ class HostIndexes:
 
     async def update_expired_unmanaged(self, monitor: DiscoveredExpiryMonitor) -> None:
         """Mark the hosts that serve a discovered certificate which has expired, and is not ignored."""
-        unix_now = self.evaluator.clock.now().timestamp()
+        unix_now = self._clock.now().timestamp()
         expiring = await monitor.find_expiring(ALL_CERTIFICATES)
         expired = {
             (normalize_serial(entry.about.serial), datetime.fromtimestamp(entry.about.ends, UTC))
             async for entry in CooperativeIterator(expiring.entries)
             if entry.about.ends <= unix_now
         }
-        if expired != self.evaluator.expired_unmanaged:
-            self.evaluator.expired_unmanaged.clear()
-            self.evaluator.expired_unmanaged.update(expired)
+        if expired != self._evaluator.expired_unmanaged:
+            self._evaluator.expired_unmanaged.clear()
+            self._evaluator.expired_unmanaged.update(expired)
             self._invalidate(Input.EXPIRED_UNMANAGED)
 
     async def _refresh(self, index: HostIndex) -> None:
-        self.evaluator.reports.mark_offline_hosts()
+        self._reports.mark_offline_hosts()
         if self._settings.config is not self._config:
             self._config = self._settings.config
             self._invalidate(Input.RENEWAL_POLICY)
@@ -98,7 +110,7 @@ class HostIndexes:
                 del self._indexes[access]
 
     def _on_certificate_changed(self, key: str) -> None:
-        self._invalidate_hosts(key, self.evaluator.reports.host_keys_with_certificate(key))
+        self._invalidate_hosts(key, self._reports.host_keys_with_certificate(key))
         self._invalidate(Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key))
 
     def _on_host_changed(self, key: str) -> None:

@@ -18,6 +18,7 @@ from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.crls import is_crl_state_unknown, is_crl_update_stuck
 from acme_manager.server.services.hosts.status.evaluator import (
     CertificateFacts,
@@ -27,6 +28,7 @@ from acme_manager.server.services.hosts.status.evaluator import (
     serves_deleted_certificate,
 )
 from acme_manager.server.services.hosts.status.refusal import Refusal
+from acme_manager.server.services.state.state import ClusterState
 
 
 class OutagePhase(enum.IntEnum):
@@ -59,6 +61,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
     """Predicts a host's outages for one viewer. Agents can't get new CRLs from the `unavailable_issuers`."""
 
     evaluator: HostEvaluator
+    state: ClusterState
+    reports: HostReportRegistry
     host: HostReport
     refusal: Refusal | None
     access: CertificateAccessFilter
@@ -84,11 +88,11 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         served = installed.served
         if served is None or not self.evaluator.is_covered(self.host.owner, installed, self.access):
             return
-        is_revoked = self.evaluator.reports.serials.look_up(normalize_serial(served.serial)).is_revoked
+        is_revoked = self.state.serials.look_up(normalize_serial(served.serial)).is_revoked
         will_be_requested = not is_revoked and (get_agent_request_deadline(installed) or self.now) > self.now
         if will_be_requested and not self._is_report_stale(installed):
             return
-        if not serves_deleted_certificate(self.evaluator.state, self.evaluator.reports, self.host, installed):
+        if not serves_deleted_certificate(self.state, self.reports, self.host, installed):
             return
         if is_revoked or served.end is not None or not served.ok:
             outage = self._build_outage(None if is_revoked else served.end, certificate=key, obstacle_suffix=f" {key}")
@@ -101,7 +105,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             return
         key = facts.key
         certificate = facts.certificate
-        reports = self.evaluator.reports
+        reports = self.reports
         status = reports.deployment_state(self.host, installed, certificate)
         is_revoked = status.is_outdated and reports.has_revoked_version(installed, certificate)
         is_untrusted = status.is_outdated and reports.has_untrusted_version(installed, certificate)

@@ -8,6 +8,7 @@ from datetime import datetime
 
 import msgspec
 
+from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.names import normalize_for_search
@@ -16,6 +17,7 @@ from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProb
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.crls import iter_crl_transition_times
 from acme_manager.server.services.hosts.status.evaluator import (
     HostEvaluator,
@@ -27,6 +29,7 @@ from acme_manager.server.services.hosts.status.health import evaluate_host_probl
 from acme_manager.server.services.hosts.status.outages import HostOutage, HostOutagePredictor, OutagePhase
 from acme_manager.server.services.hosts.status.problems import HostFacts, iter_host_problems
 from acme_manager.server.services.hosts.status.refusal import iter_refusal_transition_times
+from acme_manager.server.services.state.state import ClusterState
 
 OFFLINE_SEARCH_TERM = "silent"
 DISCONNECTED_SEARCH_TERM = "disconnected"
@@ -66,7 +69,13 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False, weakref=True)
 
 
 def build_host_row(
-    evaluator: HostEvaluator, host: HostReport, access: CertificateAccessFilter, unavailable_issuers: Collection[str]
+    evaluator: HostEvaluator,
+    state: ClusterState,
+    reports: HostReportRegistry,
+    clock: Clock,
+    host: HostReport,
+    access: CertificateAccessFilter,
+    unavailable_issuers: Collection[str],
 ) -> tuple[HostRow, list[float]] | None:
     """Return a host's row and the Unix times at which time alone can change it; None if the host is not visible.
 
@@ -75,9 +84,11 @@ def build_host_row(
     status = evaluator.evaluate_host(host, access)
     if status is None:
         return None
-    now = evaluator.clock.now()
+    now = clock.now()
     predictor = HostOutagePredictor(
         evaluator=evaluator,
+        state=state,
+        reports=reports,
         host=host,
         refusal=status.refusal,
         access=access,
@@ -88,7 +99,7 @@ def build_host_row(
     earliest_outages = dict[str, HostOutage]()
     for outage in outages:
         earliest_outages.setdefault(outage.prediction.obstacle, outage)
-    inputs = _RowInputs(evaluator, host)
+    inputs = _RowInputs(evaluator, state, host)
     # An outage without a known start has the current time. As a transition, that time would outdate the row at once.
     inputs.times += [outage.prediction.at for outage in outages if outage.phase is not OutagePhase.NOW]
     certificate_outages = tuple(outage for outage in outages if evaluator.get_facts(outage.prediction.certificate))
@@ -127,10 +138,10 @@ def remove_owner_from_key(key: str) -> str:
 class _RowInputs:
     """Collects the dependencies and transition times of a host's status and outages."""
 
-    def __init__(self, evaluator: HostEvaluator, host: HostReport) -> None:
+    def __init__(self, evaluator: HostEvaluator, state: ClusterState, host: HostReport) -> None:
         self._evaluator = evaluator
         self._host = host
-        self.times = [*iter_crl_transition_times(host), *iter_refusal_transition_times(host, evaluator.state.tokens)]
+        self.times = [*iter_crl_transition_times(host), *iter_refusal_transition_times(host, state.tokens)]
         self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
         self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
         if host.report.foreign:

@@ -20,12 +20,13 @@ def build_agent_streams(
     activity: ActivityServices,
     access: AccessServices,
     reports: HostReportRegistry,
+    presence: HostPresence,
     hosts: HostCatalogue,
     isolation: IsolationMonitor,
 ) -> AgentStreams:
     """Create the service that generates the event streams of agents."""
     streams = AgentStreams(
-        presence=HostPresence(deps.ring, reports),
+        presence=presence,
         deps=deps,
         changes=activity.changes,
         tokens=access.tokens,
@@ -40,11 +41,11 @@ def build_agent_streams(
         registry=deps.context.registry,
     )
     open_streams.set_function(lambda: streams.open_count)
-    deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, streams.presence.publish_forever)
+    deps.tasks.on_every_node.add_loops(streams.monitor_node_forever, presence.publish_forever)
     detector = DisconnectDetector(
         state=deps.state,
         ring=deps.ring,
-        presence=streams.presence,
+        presence=presence,
         reports=reports,
         clock=deps.clock,
         fetches=activity.fetches,

@@ -28,8 +28,8 @@ async def test_copy_of_the_file_does_not_bring_deleted_entries_back(tmp_path):
     async with open_harness() as node:
         await import_entries(node, path)
         assert node.services.settings.chosen_default_issuer == "public"
-        await node.services.issuer_settings.delete_issuer("public", force=False)
-        await node.services.issuer_settings.delete_dns_credentials("rfc2136-dns", force=False)
+        await node.services.issuer_settings.actions.delete_issuer("public", force=False)
+        await node.services.issuer_settings.actions.delete_dns_credentials("rfc2136-dns", force=False)
     write_initial_entries(path, ENTRIES)
     async with open_harness(node.storage) as restarted:
         await import_entries(restarted, path)

@@ -47,7 +47,9 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.scheduler = scheduler.BackupScheduler(self.deps, self.local, self.api.services.backups.status)
+        self.scheduler = scheduler.BackupScheduler(
+            self.deps, self.local, self.api.services.backups.status, self.api.services.health.backup
+        )
 
     def configure(self, **settings):
         config = self.deps.settings.config

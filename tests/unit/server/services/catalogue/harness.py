@@ -94,9 +94,11 @@ def _catalogue(
 ) -> CertificateCatalogue:
     base = make_catalogue_deps(MemoryStorage(clock), shared, clock, settings, state)
     plans = RenewalPlanner(state, settings, clock)
-    hosts = HostIndexes(HostEvaluator(state=state, reports=reports, plans=plans, clock=clock), settings)
+    evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
+    hosts = HostIndexes(evaluator, state, reports, settings, clock)
     downloads = DownloadedCopies(base, CertificateFetchLog(base), reports)
-    return CertificateCatalogue(CatalogueRowCache(base, plans, reports, hosts, downloads))
+    rows = CatalogueRowCache(base, plans, reports, hosts, downloads)
+    return CertificateCatalogue(base, rows, plans, reports)
 
 
 @contextmanager
@@ -115,7 +117,9 @@ def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
         reports=reports,
         catalogue=catalogue,
         evaluator=evaluator,
-        hosts=HostCatalogue(evaluator, HostIndexes(evaluator, settings), lambda: ""),
+        hosts=HostCatalogue(
+            evaluator, HostIndexes(evaluator, state, reports, settings, clock), state, reports, lambda: ""
+        ),
     )
     with state.subscribed(), state.directives.table.subscribed(), reports.serials.subscribed(), reports.subscribed():
         shelf.keep(*certificates)

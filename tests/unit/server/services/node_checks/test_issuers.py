@@ -36,7 +36,9 @@ async def test_issuers_are_checked_independently_and_concurrently(
 
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         await health.check_all_issuers()
         directories = {result.error: result.directory for result in findings.all().values()}
         assert directories == {
@@ -55,7 +57,7 @@ async def test_changed_issuer_does_not_wait_for_an_unavailable_issuer(
 
     async with open_harness(before=before) as harness:
         findings, changed = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), WakeupEvent()
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, changed)
+        health = IssuerHealthChecker(harness.base.issuers, findings, harness.state, harness.issuing.store, changed)
         with trio.fail_after(1):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(health.check_all_issuers)
@@ -91,7 +93,7 @@ async def test_result_is_discarded_if_the_issuer_was_replaced_during_the_check()
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         await IssuerHealthChecker(
-            harness.base.issuers, findings, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
         ).check_all_issuers()
         assert findings.all() == {}
 
@@ -105,7 +107,9 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
 
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         seen = []
         for outcome in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
             error = outcome
@@ -122,7 +126,9 @@ async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
         for domain, profile in {"a.example": "tlsclient", "b.example": "tlsclient", "c.example": "classic"}.items():
             certificate = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
             harness.state.certificates.put(certificate.id.key, certificate)
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         harness.ca.said = replace(harness.ca.said, profiles={"classic": "", "shortlived": ""})
         with capture_logs() as logs:
             for _ in range(2):
@@ -154,7 +160,9 @@ async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
 async def test_recorded_ca_decides_regardless_of_the_issue_time() -> None:
     async with open_harness() as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         certificate = (await harness.certificates.request(ALICE, certificate_params())).certificate
         for ca, switched_at, count in ((certificate.ca, certificate.issued_at + 1, 0), ("old.test#1234", 0, 1)):
             harness.state.certificates.put(certificate.id.key, replace(certificate, ca=ca))
@@ -170,7 +178,9 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
         old, new = (Certificate(owner="o", issuer=name, domain=f"{at}.example", issued_at=at) for at in (1000, 3000))
         for certificate in (old, new):
             harness.state.certificates.put(certificate.id.key, certificate)
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         for since, number in ((0, 0), (2000, 1)):
             harness.ca.said = replace(harness.ca.said, new_ca_since=since)
             await health.check_all_issuers()
@@ -189,7 +199,9 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
 async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
     async with open_harness() as harness:
         findings, name = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), "test"
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.issuing.store, WakeupEvent())
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+        )
         for own_end, warning in ((NOW + timedelta(days=91), ""), (NOW + timedelta(days=90), "expires on 22 Feb 2027")):
             harness.ca.own_end = own_end
             await harness.certificates.request(ALICE, certificate_params(domain=f"{own_end.day}.example"))

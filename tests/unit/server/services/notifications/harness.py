@@ -23,6 +23,7 @@ def make_dispatcher(harness: Harness, log: Callable[[Notification], None] = lamb
     services = harness.services
     return NotificationDispatcher(
         alerts=services.alerts.collector,
+        context=services.alerts.context,
         plans=services.renewal.plans,
         silencer=harness.services.silencer,
         notifier=services.notifier,

@@ -47,10 +47,14 @@ class Leader:
             with self.runs.record_run(worker, 30):
                 pass
 
+    async def run_heartbeat(self) -> None:
+        dispatcher = self.dispatcher
+        await heartbeat.Heartbeat(dispatcher, dispatcher.notifier, dispatcher.alerts, dispatcher.context).run()
+
     async def sends_heartbeat(self) -> bool:
         heartbeat.send_heartbeat.reset_mock()
         with trio.move_on_after(90):
-            await heartbeat.Heartbeat(self.dispatcher).run()
+            await self.run_heartbeat()
         return heartbeat.send_heartbeat.called
 
 
@@ -125,7 +129,7 @@ async def test_failures_are_logged_without_the_url_until_a_call_succeeds(monitor
     monitor.side_effect = [NotificationFailed("status 404"), ValueError(URL), None, None]
     async with open_leader() as leader:
         with capture_logs() as log, trio.move_on_after(270):
-            await heartbeat.Heartbeat(leader.dispatcher).run()
+            await leader.run_heartbeat()
     lines = [line for line in log if line["event"].startswith("heartbeat")]
     assert [line.get("runbook") for line in lines] == ["heartbeat", "heartbeat", None]
     assert lines[-1]["resolved"]

@@ -51,6 +51,6 @@ class Zone(MemoryProvider):
 
 async def save_credentials(harness: Harness, key: str) -> None:
     fields = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": key, "RFC2136_TSIG_SECRET": "abcd"}
-    await harness.services.issuer_settings.save_dns_credentials(
+    await harness.services.issuer_settings.actions.save_dns_credentials(
         "zone", DnsCredentialsParams(provider="rfc2136", zones=("example.com",), fields=fields)
     )

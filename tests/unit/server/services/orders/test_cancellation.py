@@ -67,7 +67,7 @@ async def interrupt_order(action: str, moment: float, *, is_renewal: bool) -> st
                     expected_outcome = "OrderCancelled"
                     assert await harness.storage.list(ORDERS) == [], "the next leader would resume the order"
             else:
-                await harness.services.issuer_settings.delete_dns_credentials("zone", force=True)
+                await harness.services.issuer_settings.actions.delete_dns_credentials("zone", force=True)
             assert not zone.records, moment
         assert not zone.records, moment
         assert await harness.storage.list(ORDERS) == []

@@ -33,7 +33,7 @@ async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_re
         assert await leftovers.run_once() == {"removed": 0, "left": 2}
         zone.ignores_removals = False
         if change == "deleted":
-            await harness.services.issuer_settings.delete_dns_credentials("zone", force=True)
+            await harness.services.issuer_settings.actions.delete_dns_credentials("zone", force=True)
             assert not zone.records
         elif change == "edited":
             await save_credentials(harness, "other-account")
@@ -94,7 +94,7 @@ async def test_retry_with_deleted_credentials_logs_the_error_of_the_provider(aut
         await Zone(failing={("remove", value)}, refusal="the zone is locked").connect(harness)
         await harness.certificates.request(ALICE, PARAMS)
         with capture_logs() as logs:
-            await harness.services.issuer_settings.delete_dns_credentials("zone", force=True)
+            await harness.services.issuer_settings.actions.delete_dns_credentials("zone", force=True)
     assert {entry["reason"] for entry in logs if "next_in" in entry} == {"the zone is locked"}
 
 

@@ -35,6 +35,7 @@ async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) 
     services = renewing.harness.services
     dispatcher = NotificationDispatcher(
         alerts=services.alerts.collector,
+        context=services.alerts.context,
         plans=services.renewal.plans,
         silencer=services.silencer,
         notifier=services.notifier,

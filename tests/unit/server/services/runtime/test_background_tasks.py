@@ -22,7 +22,10 @@ from tests.unit.server.services.harness import FixedClock, worker_metrics
 def none(loaded: trio.Event | None = None) -> BackgroundTasks:
     registry = CollectorRegistry()
     return BackgroundTasks(
-        worker_metrics(registry), DependencyHealthTracker(registry), trio.Event() if loaded is None else loaded
+        worker_metrics(registry),
+        DependencyHealthTracker(registry),
+        trio.Event() if loaded is None else loaded,
+        lambda: True,
     )
 
 
@@ -48,7 +51,10 @@ async def test_tasks_that_need_storage_wait_until_it_is_usable(
 async def test_the_leader_tidies_the_shared_map_each_hour(autojump_clock: trio.testing.MockClock) -> None:
     cluster, registry, tidied = SingleNode(), CollectorRegistry(), list[float]()
     tasks = BackgroundTasks(
-        WorkerRunTracker(cluster, FixedClock(), registry), DependencyHealthTracker(registry), trio.Event()
+        WorkerRunTracker(cluster, FixedClock(), registry),
+        DependencyHealthTracker(registry),
+        trio.Event(),
+        cluster.is_leader,
     )
 
     async def tidy() -> None:

@@ -76,6 +76,7 @@ async def test_term_starts_with_a_storage_scan_and_repeats_it(autojump_clock: tr
             state=harness.state,
             jobs=harness.jobs,
             reconciler=harness.reconciler,
+            snapshot=harness.reconciler.snapshot,
             worker_runs=worker_runs(),
             on_reconciled=agreed.append,
             reconcile_interval=1800,
