@@ -392,7 +392,7 @@ def compute_bulk_requirements(
     reasons = [
         RevocationReason.superseded if operation.reason is None else operation.reason
         for operation in pending
-        if operation.revoke
+        if operation.revokes  # a replacement hides the certificate from an operation that was going to delete it
     ]
     earliest = min(renewing, key=lambda operation: operation.compute_scheduled_time(certificate), default=None)
     if earliest is None or hold_reason:
@@ -406,6 +406,7 @@ def compute_bulk_requirements(
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,
         respect_calendar=earliest is not None and earliest.respects_calendar,
         hold_reason=hold_reason,
+        is_scheduled_for_revocation=revoking is not None,
         held_by=holding.id if holding else "",
         new_key=awaiting_key.id if awaiting_key else "",
         # A CA revokes only once, so prefer the reason that marks the key as untrusted.
@@ -422,16 +423,6 @@ def _awaits_import_after_leak(operation: BulkOperation, certificate: Certificate
         and operation.kind is BulkOperationKind.REPLACE
         and operation.reason is RevocationReason.keyCompromise
     )
-
-
-def find_required_revocation_reason(
-    operations: Iterable[BulkOperation], old_certificate: Certificate, state: RenewalState
-) -> RevocationReason | None:
-    """Return the reason with which operations require a replaced certificate to be revoked; None if they don't."""
-    # The replacement hides the certificate from an operation that was going to revoke and delete it.
-    return compute_bulk_requirements(
-        [attrs.evolve(operation, revoke=operation.revokes) for operation in operations], old_certificate, state
-    ).revoke
 
 
 def compute_effective_issue_time(

@@ -54,6 +54,7 @@ class RenewalRequirements(msgspec.Struct, frozen=True, kw_only=True):
     scheduled_at: int = 0  # of the forced renewal, in Unix milliseconds; 0: now
     respect_calendar: bool = False  # applies to the forced renewal
     hold_reason: str = ""  # why the certificate must not be renewed automatically
+    is_scheduled_for_revocation: bool = False  # the certificate is going to be revoked and deleted
     held_by: str = ""  # the ID of the directive behind `hold_reason`
     new_key: str = ""  # the ID of the directive that waits for the host to create a new key
     revoke: RevocationReason | None = None  # the reason for revoking the old certificate after its replacement

@@ -34,6 +34,11 @@ class AuditSubjects:
         self._state = deps.state
         self._get_account_token_id = get_account_token_id
         self._ended_tokens = ExpiringCache[CallerToken](math.inf, _MAX_ENDED_TOKENS)
+        self._owner_lookups: dict[ObjectKind, Callable[[str], str]] = {}
+
+    def add_owner_lookup(self, kind: ObjectKind, find_owner: Callable[[str], str]) -> None:
+        """Register the function that returns the owner of a feature's object by its name, or an empty string."""
+        self._owner_lookups[kind] = find_owner
 
     def find(self, subject: AuditSubject) -> AuditSubject | None:
         """Return the record or the complete reference for a name; None if there is nothing to add to the subject."""
@@ -57,9 +62,8 @@ class AuditSubjects:
     def _find_owner(self, ref: Ref) -> str:
         if ref.kind is ObjectKind.ACME_ACCOUNT:
             return self.identify_token(self._get_account_token_id(ref.name)).owner
-        if ref.kind is ObjectKind.BULK_OPERATION:
-            return self._state.directives.find_owner(ref.name)
-        return ""
+        find_owner = self._owner_lookups.get(ref.kind)
+        return find_owner(ref.name) if find_owner else ""
 
     def note_logged_entry(self, entry: AuditRecord) -> None:
         """Remember a token that the entry has ended, so that its owner learns of clients that still send the token."""

@@ -13,13 +13,11 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     compute_bulk_requirements,
     compute_effective_issue_time,
-    find_required_revocation_reason,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.directive import NO_REQUIREMENTS, RenewalRequirements
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE
-from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.server.services.state.directives import DirectiveSource
+from acme_manager.server.services.state.directives import DirectiveSource, list_open_directive_ids
 from acme_manager.server.services.state.state import ClusterState
 from acme_manager.server.services.state.tables import ReplicatedTable, SharedMapRecords, unavailable_as_outcome_unknown
 
@@ -47,17 +45,13 @@ class BulkDirectives(DirectiveSource):
             )
         return self._open_operations
 
-    def add_listener(self, listener: Callable[[str], None]) -> None:
-        """Call `listener` with the ID of each operation that changes."""
-        self.table.add_listener(listener)
-
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
-        """Call `listener` like `add_listener`, but only while the block runs."""
+        """Call `listener` with the ID of each operation that changes while the block runs."""
         return self.table.watch_changes(listener)
 
-    def find_owner(self, directive_id: str) -> str:
+    def find_owner(self, operation_id: str) -> str:
         """Return the only owner that an operation selects, or an empty string."""
-        operation = self.table.get(directive_id)
+        operation = self.table.get(operation_id)
         owners = operation.selector.owners if operation else ()
         return owners[0] if len(owners) == 1 else ""
 
@@ -67,18 +61,6 @@ class BulkDirectives(DirectiveSource):
         if not operations:
             return NO_REQUIREMENTS
         return compute_bulk_requirements(operations, certificate, self._state.get_renewal_state(certificate))
-
-    def get_revocation_reason(self, old: Certificate) -> RevocationReason | None:
-        """Return the reason with which bulk operations revoke a certificate after its replacement, or None."""
-        return find_required_revocation_reason(self.open, old, self._state.get_renewal_state(old))
-
-    def is_scheduled_for_revocation(self, certificate: Certificate) -> bool:
-        """Return whether an operation is going to revoke and delete a certificate."""
-        renewal_state = self._state.get_renewal_state(certificate)
-        return any(
-            operation.kind is BulkOperationKind.REVOKE and operation.is_pending_for(certificate, renewal_state)
-            for operation in self.open
-        )
 
     def compute_issue_time(
         self, new: Certificate, now: int, directive_ids: Collection[str], replaced_version: int
@@ -95,7 +77,7 @@ class BulkDirectives(DirectiveSource):
             operations.append(attrs.evolve(operation, confirmed=None) if is_successor else operation)
         return compute_effective_issue_time(operations, new, self._state.get_renewal_state(new), now, directive_ids)
 
-    def record_deletion(self, certificate: Certificate, *, revoked: bool) -> None:
+    def record_deletion(self, certificate: Certificate, revoked: bool) -> None:
         """Record which bulk operations will never process a certificate. A revocation satisfies revoke operations."""
         renewal_state = self._state.get_renewal_state(certificate)
         for operation in self.open:
@@ -141,7 +123,7 @@ class BulkDirectives(DirectiveSource):
 
     def remove_progress_of_ended_operations(self) -> None:
         """Remove the entries about single certificates of bulk operations that have ended. Raises OutcomeUnknown."""
-        open_ids = self.open_ids
+        open_ids = list_open_directive_ids(self)
         with unavailable_as_outcome_unknown():
             for prefix in (_GONE_PREFIX, _SPARED_PREFIX, _SERVED_PREFIX):
                 for key, _ in list(self._shared.items(prefix)):

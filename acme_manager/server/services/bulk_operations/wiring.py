@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.bulk_operations.directives import BulkDirectives
@@ -47,6 +48,9 @@ def build_bulk_services(
     tasks = deps.tasks
     lifecycle = core.certificates
     reports = core.host_reports
+    deps.state.add_deletion_listener(directives.record_deletion)
+    core.orders.open_orders.add_skipped_revocation_listener(directives.record_revocation_skipped)
+    core.audit_subjects.add_owner_lookup(ObjectKind.BULK_OPERATION, directives.find_owner)
     previewer = BulkOperationPreviewer(
         deps=deps,
         authorization=lifecycle.authorization,

@@ -309,12 +309,10 @@ class CatalogueRowCache:
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,
-            awaits_revocation=bool(requirements.hold_reason)
-            and self.state.directives.is_scheduled_for_revocation(certificate),
+            awaits_revocation=bool(requirements.hold_reason) and requirements.is_scheduled_for_revocation,
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
-            awaits_key_replacement=self.state.directives.get_revocation_reason(certificate)
-            is RevocationReason.keyCompromise,
+            awaits_key_replacement=requirements.revoke is RevocationReason.keyCompromise,
             has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=not certificate.is_key_on_server,

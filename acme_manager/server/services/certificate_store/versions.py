@@ -174,7 +174,7 @@ class RevokedSerials(RevocationLookup):
         return KeyStatus.UNKNOWN if self._compromised_keys.is_unreadable(key_hash) else KeyStatus.NOT_REPORTED
 
     def _is_reported_by_directive(self, holder: Certificate) -> bool:
-        if self._state.directives.get_revocation_reason(holder) is not RevocationReason.keyCompromise:
+        if self._state.directives.get_requirements(holder).revoke is not RevocationReason.keyCompromise:
             return False
         return not (holder.csr and any(directive.same_key for directive in self._state.directives.open))
 

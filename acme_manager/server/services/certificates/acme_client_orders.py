@@ -107,8 +107,8 @@ class AcmeClientOrders:
         self.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
         if current is not None:
-            revoke_reason = state.directives.get_revocation_reason(current)
             requirements = state.directives.get_requirements(current)
+            revoke_reason = requirements.revoke
             successor = replace(
                 changes.copy_editable_metadata(current, requested), renewal_count=current.renewal_count + 1
             )

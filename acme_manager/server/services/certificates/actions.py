@@ -76,6 +76,7 @@ from acme_manager.server.services.preflight.validation import (
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
+from acme_manager.server.services.state.directives import list_open_directive_ids
 
 T = TypeVar("T")
 _NEW_KEY_ADVICE = (
@@ -341,9 +342,7 @@ class CertificateService(CertificateReader):
         requested = changes.apply_required_key_type(requested, current, requirements)
         check_csr_has_new_key(requirements, requested, current, reason)
         self.validate_csr_key(requested.csr, requested.key)
-        revoke_reason = _choose_revocation_reason(
-            self._state.directives.get_revocation_reason(current), revoke=params.revoke, reason=reason
-        )
+        revoke_reason = _choose_revocation_reason(requirements.revoke, revoke=params.revoke, reason=reason)
         return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
     def find_changes_requiring_reissue(
@@ -545,7 +544,7 @@ class CertificateService(CertificateReader):
         """Validate a renewal and return its work. With a `caller`, it counts towards that caller's rate limits."""
         current = self._store.get_metadata(self.resolve_id(id))
         requested = self.validate_renewal(current)
-        revoke_reason = self._state.directives.get_revocation_reason(current)
+        revoke_reason = self._state.directives.get_requirements(current).revoke
         work = self.build_order_work(
             caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet, accepted_flaws=accepted_flaws
         )
@@ -580,7 +579,7 @@ class CertificateService(CertificateReader):
         if (
             previous is not None
             and requested.renewer is not Renewer.CLIENT
-            and self._state.directives.is_scheduled_for_revocation(previous)
+            and self._state.directives.get_requirements(previous).is_scheduled_for_revocation
         ):
             raise Conflict(
                 f"{shorten_id(previous.key)} can't be reissued, because "
@@ -602,7 +601,7 @@ class CertificateService(CertificateReader):
 
         Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
         """
-        directive_ids = self._state.directives.open_ids
+        directive_ids = list_open_directive_ids(self._state.directives)
         previous = self._state.certificates.get(requested.id.key)
         self.reject_order_on_hold(caller, requested)
         if caller is not None:

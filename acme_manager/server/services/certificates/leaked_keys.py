@@ -69,7 +69,7 @@ class LeakedKeyTracker:
         """Refuse an imported key that a directive calls compromised. Revocation records all other keys."""
         if not certificate.imported:
             return
-        if self.deps.state.directives.get_revocation_reason(certificate) is not RevocationReason.keyCompromise:
+        if self.deps.state.directives.get_requirements(certificate).revoke is not RevocationReason.keyCompromise:
             return
         key_hash = await self._find_key_hash(certificate)
         if key_hash:  # even if the key is already refused, because storage may lack that fact
@@ -95,6 +95,6 @@ class LeakedKeyTracker:
         return (
             state.certificates.get(certificate.key) == certificate
             and not self.deps.jobs.is_running(certificate.key)
-            and state.directives.get_revocation_reason(certificate) is not RevocationReason.keyCompromise
+            and state.directives.get_requirements(certificate).revoke is not RevocationReason.keyCompromise
             and not self.key_reuse.find_reason_to_replace_key(certificate)
         )

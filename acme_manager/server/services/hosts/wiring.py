@@ -61,6 +61,7 @@ def build_host_indexes(deps: NodeDeps, reports: HostReportRegistry, evaluator: H
     """Build the indexes that keep the status of each host current."""
     indexes = HostIndexes(evaluator, deps.state, reports, deps.settings, deps.clock)
     deps.tasks.on_every_node.add_loops(indexes.run_refresh_loop)
+    deps.tasks.add_subscriptions(indexes.watch_directives)
     return indexes
 
 

@@ -126,7 +126,7 @@ class CertificateImporter:
             requested = replace(requested, renewal_count=current.certificate.renewal_count + 1 if current else 0)
             stored = self.orders.build_new_version(requested, chain.pem, key.private_key, target.version)
             revocation_reason = (
-                self.deps.state.directives.get_revocation_reason(current.certificate) if current else None
+                self.deps.state.directives.get_requirements(current.certificate).revoke if current else None
             )
         result = ImportResult(
             certificate=stored.certificate,

@@ -31,6 +31,7 @@ from acme_manager.server.services.orders.new_version import build_stored_certifi
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec
+from acme_manager.server.services.state.directives import list_open_directive_ids
 
 _RETRY_AFTER_SECONDS = 3600.0
 
@@ -115,7 +116,7 @@ class ManualOrders:
             csr=b"",
             private_key=private_key,
             expected=version,
-            directive_ids=self._deps.state.directives.open_ids,
+            directive_ids=list_open_directive_ids(self._deps.state.directives),
             order=PlacedOrder(""),
         )
         return build_stored_certificate(self._deps, record, IssuedChain(chain, ""), self._deps.clock.now())

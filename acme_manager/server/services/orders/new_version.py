@@ -44,7 +44,7 @@ def build_stored_certificate(
         encryption=cert_info.encryption,
         serial=cert_info.serial,
         expires=format_go_time(expiry),
-        expires_with_ca=requested.imported and expiry < cert_info.not_after,
+        expires_with_ca=requested.renewer is Renewer.PERSON and expiry < cert_info.not_after,
         fingerprint=hash_pem_text(cert),
         leaf_sha256=cert_info.sha256,
         updated_at=to_unix_milliseconds(issued_at),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -61,11 +61,16 @@ class OpenOrders:
     # Keys whose new certificate is stored, but the old one not yet revoked.
     to_revoke: set[str] = attrs.field(factory=set)
     latest_client_requests: dict[str, Certificate] = attrs.field(factory=dict)  # of ACME clients, by key
+    _skipped_revocation_listeners: list[Callable[[Certificate], None]] = attrs.field(factory=list, init=False)
 
     @property
     def pending_revocation_count(self) -> int:
         """The number of certificates that are still to be revoked, and that no CA has refused to revoke."""
         return len(self.to_revoke) + self.unrevoked.unanswered_count
+
+    def add_skipped_revocation_listener(self, listener: Callable[[Certificate], None]) -> None:
+        """Call `listener` with each replaced certificate whose predecessors could not all be revoked."""
+        self._skipped_revocation_listeners.append(listener)
 
     async def load(self) -> list[OrderRecord]:
         """Load the orders that an earlier leader left unfinished, and return them."""
@@ -193,7 +198,7 @@ class OpenOrders:
             and version.info.version <= record.expected
             and (
                 record.revoke is not None
-                or self.deps.state.directives.get_revocation_reason(version.stored.certificate) is not None
+                or self.deps.state.directives.get_requirements(version.stored.certificate).revoke is not None
             )
         ]
 
@@ -207,7 +212,7 @@ class OpenOrders:
         """Revoke the replaced certificate and its predecessors if requested, even by a later directive.
 
         Only a user can tell whether an ACME client still uses some of them, so these are skipped and reported to
-        the directives' source.
+        the listeners.
         """
         if not self._may_need_revocation(record):
             return
@@ -218,14 +223,14 @@ class OpenOrders:
         old = None if stored is None else stored.certificate
         origin = record.origin
         if reason is None and old is not None:
-            reason = state.directives.get_revocation_reason(old)
+            reason = state.directives.get_requirements(old).revoke
             for directive in state.directives.open:
                 if directive.revokes and directive.is_pending_for(old, state.get_renewal_state(old)):
                     origin = directive.origin
         if reason is None:
             return
         revoke_all = record.certificate.renewer is not Renewer.CLIENT or (
-            old is not None and state.directives.is_scheduled_for_revocation(old)
+            old is not None and state.directives.get_requirements(old).is_scheduled_for_revocation
         )
         leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
         with acting_for(origin):
@@ -240,7 +245,8 @@ class OpenOrders:
                 serials=skipped_serials,
             )
         if skipped_serials and old is not None:
-            state.directives.record_revocation_skipped(old)
+            for listener in self._skipped_revocation_listeners:
+                listener(old)
 
     async def delete_record(self, record: OrderRecord | None) -> None:
         """Delete the record of a finished order. A storage failure is only logged."""

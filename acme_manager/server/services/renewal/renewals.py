@@ -60,6 +60,7 @@ from acme_manager.server.services.renewal.ari import AriPoller
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.queues import DelayQueue, IssuerPriorityQueue, KeyBacklog
 from acme_manager.server.services.settings import Settings
+from acme_manager.server.services.state.directives import list_open_directive_ids
 from acme_manager.server.services.state.state import ClusterState
 
 _log = structlog.get_logger(__name__)
@@ -416,7 +417,7 @@ class RenewalScheduler:
 
     async def _run_renewal(self, issuer: str, certificate: Certificate, planned: RenewalPlan) -> None:
         key = certificate.id.key
-        directive_ids_at_start = set(self._state.directives.open_ids)
+        directive_ids_at_start = set(list_open_directive_ids(self._state.directives))
         renewal = self._state.get_renewal_state(certificate)
         unusable_count = count_unusable_versions(certificate, renewal, self._clock.now())
         try:
@@ -435,7 +436,7 @@ class RenewalScheduler:
             self._clear_renewal_state(certificate)
             self._record_unusable_predecessors(key, unusable_count)
             # If a directive has started meanwhile, another run may be needed.
-            if directive_ids_at_start.issuperset(self._state.directives.open_ids):
+            if directive_ids_at_start.issuperset(list_open_directive_ids(self._state.directives)):
                 self._delay_if_already_due(key)
         finally:
             self._budgets.release(key)

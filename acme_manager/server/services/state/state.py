@@ -86,6 +86,7 @@ class ClusterState:
         )
         self.token_index = TokenIndex(self.tokens)
         self.directives = DirectiveSource()  # a feature replaces the source before any service is built
+        self._deletion_listeners: list[Callable[[Certificate, bool], None]] = []
         # By the certificate's key:
         self.renewals = _make_json_replicated_table(
             shared, "renewal/", self._decode_renewal_state, renewal_state_to_json
@@ -136,12 +137,17 @@ class ClusterState:
         finally:
             self._known_clean_entries = {}
 
+    def add_deletion_listener(self, listener: Callable[[Certificate, bool], None]) -> None:
+        """On the leader, call `listener` before a deleted certificate is unpublished, with True if it was revoked."""
+        self._deletion_listeners.append(listener)
+
     def unpublish_certificate(self, key: str, *, revoked: bool = False) -> None:
         """Remove a deleted certificate from every node. Raises OutcomeUnknown."""
         with unavailable_as_outcome_unknown():
             certificate = self.certificates.get(key)
             if certificate is not None:
-                self.directives.record_deletion(certificate, revoked=revoked)
+                for listener in self._deletion_listeners:
+                    listener(certificate, revoked)
             self.certificates.entries.remove(key)
             self.publish_renewal_state(key, EMPTY_RENEWAL_STATE)
 

@@ -11,7 +11,7 @@ from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
     CertificateSelector,
-    find_required_revocation_reason,
+    compute_bulk_requirements,
     get_key_type,
     parse_rfc3339_to_milliseconds,
     validate_selector,
@@ -98,7 +98,7 @@ def test_required_revocation_reason_follows_operation_kind() -> None:
             total=1,
             since=at,
         )
-        return find_required_revocation_reason([attrs.evolve(operation, **changes)], SHOP, RenewalState())
+        return compute_bulk_requirements([attrs.evolve(operation, **changes)], SHOP, RenewalState()).revoke
 
     assert required_reason() is None
     assert required_reason(revoke=True) is RevocationReason.superseded

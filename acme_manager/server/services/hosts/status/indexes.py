@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 
 import trio
@@ -48,9 +49,12 @@ class HostIndexes:
         state.certificates.add_listener(self._on_certificate_changed)
         state.tokens.add_listener(lambda token_id: self._invalidate(Input.TOKEN, token_id))
         state.renewals.add_listener(lambda key: self._invalidate(Input.RENEWAL_STATE, key))
-        state.directives.add_listener(lambda _id: self._invalidate(Input.RENEWAL_POLICY))
         reports.add_host_listener(self._on_host_changed)
         reports.add_revocation_listener(lambda serial: self._invalidate(Input.REVOCATION, serial))
+
+    def watch_directives(self) -> AbstractContextManager[None]:
+        """Rebuild the rows that depend on renewal plans whenever a directive changes while the block runs."""
+        return self._state.directives.watch_changes(lambda _id: self._invalidate(Input.RENEWAL_POLICY))
 
     async def get_index(
         self, access: CertificateAccessFilter, unavailable_issuers: Collection[str] | None = None

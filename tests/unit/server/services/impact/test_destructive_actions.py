@@ -263,7 +263,10 @@ async def finish_bulk_revocations(harness):
     runner = make_runner(harness, idle_renewals, CollectorRegistry())
     with trio.fail_after(30):
         async with runner.run_during_leader_term():
-            while any(map(harness.state.directives.is_scheduled_for_revocation, harness.state.certificates.records())):
+            while any(
+                harness.state.directives.get_requirements(certificate).is_scheduled_for_revocation
+                for certificate in harness.state.certificates.records()
+            ):
                 await runner.check_open_operations()
                 await trio.sleep(0.01)
 
