@@ -1,4 +1,4 @@
-"""Finds code that reaches a service through another service, such as `self.issuing.store`.
+"""Finds code that reaches a service through another service, such as `self.services.orders.store`.
 
 A service is a class in `server/services` that has methods, and either an `__init__` or attrs' `eq=False`. A service
 that another service has received in its constructor is only for that receiver. Parts that a service creates, such as

@@ -111,9 +111,9 @@ class Paths:
             if not await self.send("POST", name, csr, issuer="test"):
                 return False
         harness = self.site.acme_server.harness
-        stored, version = await harness.issuing.store.read_version(CertificateId("alice", name=name))
+        stored, version = await harness.services.orders.store.read_version(CertificateId("alice", name=name))
         at_private_ca = replace(stored.certificate, issuer="private", ca="")
-        await harness.issuing.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
+        await harness.services.orders.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
         status, _ = await self.site.call("POST", "/renew", self.headers, name=name)
         return status < 300
 

@@ -78,7 +78,7 @@ FAULTS = {
 async def alerts_after_health_check(site):
     harness = site.acme_server.harness
     await IssuerHealthChecker(
-        harness.base.issuers, harness.issuer_health, harness.state, harness.issuing.store, WakeupEvent()
+        harness.base.issuers, harness.issuer_health, harness.state, harness.services.orders.store, WakeupEvent()
     ).check_all_issuers()
     alerts = await compute_viewed_alerts(harness.services)
     # The open role and the failed renewals of these tests have alerts of their own.

@@ -59,7 +59,7 @@ async def run_checks(node):
     harness = node.api.harness
     await node.api.services.private_cas.revalidate()
     await IssuerHealthChecker(
-        harness.base.issuers, harness.issuer_health, harness.state, harness.issuing.store, WakeupEvent()
+        harness.base.issuers, harness.issuer_health, harness.state, harness.services.orders.store, WakeupEvent()
     ).check_all_issuers()
     health = harness.issuer_health.get(CLIENT_ISSUER)
     assert health.ok, health.error

@@ -268,7 +268,7 @@ class _Year:
         harness, lost = self._leader.harness, self._outcome.lost
         for life in self._book.lives.values():
             id = CertificateId(ALICE.username, life.member.params.issuer, life.member.params.domain)
-            stored, version = await harness.issuing.store.read_version(id)
+            stored, version = await harness.services.orders.store.read_version(id)
             if life.leaf is None:
                 lost += [f"{id}: never issued"] * (not life.member.for_good)
             elif stored is None or self._book.leaf(hash_pem_text(stored.cert)) is not life.leaf:

@@ -65,6 +65,7 @@ from acme_manager.server.services.certificates.reading import CertificateReader
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.orders.request import OrderRequest
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.validation import (
     check_certificate_params,
@@ -601,8 +602,14 @@ class CertificateService(CertificateReader):
 
         Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
         """
-        directive_ids = list_open_directive_ids(self._state.directives)
-        previous = self._state.certificates.get(requested.id.key)
+        request = OrderRequest(
+            certificate=requested,
+            reason=reason,
+            revoke=revoke,
+            accepted_flaws=accepted_flaws,
+            previous=self._state.certificates.get(requested.id.key),
+            directive_ids=list_open_directive_ids(self._state.directives),
+        )
         self.reject_order_on_hold(caller, requested)
         if caller is not None:
             self._authorization.check_deleted_certificate_limit(requested)
@@ -632,15 +639,7 @@ class CertificateService(CertificateReader):
             reserved = self._authorization.reserve_quota(requested) if caller else nullcontext()
             with reserved:
                 async with counted:
-                    return await self._issuing.issue(
-                        requested,
-                        job,
-                        previous=previous,
-                        revoke=revoke,
-                        reason=reason,
-                        directive_ids=directive_ids,
-                        accepted_flaws=accepted_flaws,
-                    )
+                    return await self._issuing.issue(request, job)
 
         open_order = find_matching_open_order()
         return CertificateJobSpec(
@@ -659,7 +658,7 @@ class CertificateService(CertificateReader):
         requested = record.certificate
         revoke = record.revoke
         reason = "resumed after a restart or a change of leader"
-        work = partial(self._issuing.issue, requested, revoke=revoke, reason=reason)
+        work = partial(self._issuing.issue, OrderRequest(certificate=requested, revoke=revoke, reason=reason))
         self._deps.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
 
     async def _update_metadata(

@@ -12,7 +12,7 @@ certificate, first compares the record with storage:
     older than `expected`       any         ABANDON
 
 Requests that differ only in metadata, such as labels, count as the same. An edit of metadata also creates a version,
-which must not look like the order's result. So issuing.py merges such edits into the record before the comparison.
+which must not look like the order's result. So preparation.py first merges such edits into the record.
 """
 
 from __future__ import annotations

@@ -23,7 +23,10 @@ from acme_manager.server.services.orders.fallback import IssuerFailover
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
+from acme_manager.server.services.orders.preparation import OrderPreparer
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecordStore
+from acme_manager.server.services.orders.runner import OrderRunner
+from acme_manager.server.services.orders.writer import IssuedCertificateWriter
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -103,20 +106,36 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         version_checker=version_checker,
         clients=clients,
     )
-    issuing = IssuanceService(
-        deps=deps,
+    fallback = IssuerFailover(deps)
+    preparer = OrderPreparer(
         store=store,
         audit=certificate_audit,
+        attempts=activity.attempts,
+        open_orders=open_orders,
+        key_reuse=key_reuse,
+        fallback=fallback,
+    )
+    runner = OrderRunner(
+        deps=deps,
+        ca_orders=ca_orders,
+        fallback=fallback,
+        acceptance=acceptance,
         open_orders=open_orders,
         cancellation=cancellation,
-        spool=spool,
         progress=activity.progress,
-        attempts=activity.attempts,
-        fallback=IssuerFailover(deps),
-        key_reuse=key_reuse,
-        acceptance=acceptance,
-        ca_orders=ca_orders,
         revocations=revocation.actions,
+    )
+    writer = IssuedCertificateWriter(
+        deps=deps, store=store, spool=spool, audit=certificate_audit, acceptance=acceptance, progress=activity.progress
+    )
+    issuing = IssuanceService(
+        deps=deps,
+        preparer=preparer,
+        runner=runner,
+        writer=writer,
+        open_orders=open_orders,
+        audit=certificate_audit,
+        attempts=activity.attempts,
     )
     return OrderServices(
         issuing=issuing,

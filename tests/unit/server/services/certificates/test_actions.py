@@ -197,7 +197,7 @@ async def test_another_request_for_a_certificate_under_way_is_refused() -> None:
 async def test_steps_are_reported_in_order() -> None:
     steps: list[IssuanceStep] = []
     async with open_harness() as harness:
-        with harness.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
+        with harness.services.activity.progress.watch_steps(lambda _id, step: steps.append(step)):
             await harness.certificates.request(ALICE, certificate_params())
     assert steps == [
         IssuanceStep.ORDERED,
@@ -792,7 +792,7 @@ async def test_next_leader_publishes_a_stored_certificate_without_reordering(
         monkeypatch.setattr(harness.storage, "purge", _sealed)
         if renewed:
             await harness.certificates.request(ALICE, certificate_params())
-        monkeypatch.setattr(harness.issuing.store, "publish", lambda _stored: None)
+        monkeypatch.setattr(harness.services.orders.store, "publish", lambda _stored: None)
         order = harness.certificates.update if renewed else harness.certificates.request
         last = await order(ALICE, certificate_params(san="www.example.com", revoke=renewed))
         monkeypatch.undo()

@@ -125,7 +125,7 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
         (match,) = await following.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         await following.removal.revoke_version(match, None, key_compromised=False)
         assert following.certificates.get_metadata(EXAMPLE).serial == second.certificate.serial
-        assert (await following.issuing.store.read_version(EXAMPLE))[0] is not None
+        assert (await following.services.orders.store.read_version(EXAMPLE))[0] is not None
 
 
 async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +150,7 @@ async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytes
         with nullcontext() if stored else pytest.raises(CertificateNotFound):
             await following.removal.delete(EXAMPLE, revoke=True, wait=False)
         await following.certificates.wait_for_order(EXAMPLE)
-        assert (await following.issuing.store.read_version(EXAMPLE))[0] is None
+        assert (await following.services.orders.store.read_version(EXAMPLE))[0] is None
         assert [attempt["outcome"] for attempt in following.services.activity.attempts.latest_attempts(EXAMPLE)].count(
             "running"
         ) == 0
@@ -172,7 +172,7 @@ async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_delet
         second = await harness.certificates.request(ALICE, certificate_params())
     async with taken_over(harness, published, monkeypatch) as following:
         await trio.testing.wait_all_tasks_blocked()
-        stored, _ = await following.issuing.store.read_version(EXAMPLE)
+        stored, _ = await following.services.orders.store.read_version(EXAMPLE)
         assert (stored and stored.certificate.serial, len(harness.ca.revoked)) == (second.certificate.serial, 1)
 
 

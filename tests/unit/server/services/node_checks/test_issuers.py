@@ -37,7 +37,7 @@ async def test_issuers_are_checked_independently_and_concurrently(
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         await health.check_all_issuers()
         directories = {result.error: result.directory for result in findings.all().values()}
@@ -57,7 +57,9 @@ async def test_changed_issuer_does_not_wait_for_an_unavailable_issuer(
 
     async with open_harness(before=before) as harness:
         findings, changed = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), WakeupEvent()
-        health = IssuerHealthChecker(harness.base.issuers, findings, harness.state, harness.issuing.store, changed)
+        health = IssuerHealthChecker(
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, changed
+        )
         with trio.fail_after(1):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(health.check_all_issuers)
@@ -93,7 +95,7 @@ async def test_result_is_discarded_if_the_issuer_was_replaced_during_the_check()
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         await IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         ).check_all_issuers()
         assert findings.all() == {}
 
@@ -108,7 +110,7 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
     async with open_harness(before=before) as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         seen = []
         for outcome in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
@@ -127,7 +129,7 @@ async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
             certificate = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
             harness.state.certificates.put(certificate.id.key, certificate)
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         harness.ca.said = replace(harness.ca.said, profiles={"classic": "", "shortlived": ""})
         with capture_logs() as logs:
@@ -161,7 +163,7 @@ async def test_recorded_ca_decides_regardless_of_the_issue_time() -> None:
     async with open_harness() as harness:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         certificate = (await harness.certificates.request(ALICE, certificate_params())).certificate
         for ca, switched_at, count in ((certificate.ca, certificate.issued_at + 1, 0), ("old.test#1234", 0, 1)):
@@ -179,7 +181,7 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
         for certificate in (old, new):
             harness.state.certificates.put(certificate.id.key, certificate)
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         for since, number in ((0, 0), (2000, 1)):
             harness.ca.said = replace(harness.ca.said, new_ca_since=since)
@@ -200,7 +202,7 @@ async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
     async with open_harness() as harness:
         findings, name = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), "test"
         health = IssuerHealthChecker(
-            harness.base.issuers, findings, harness.state, harness.issuing.store, WakeupEvent()
+            harness.base.issuers, findings, harness.state, harness.services.orders.store, WakeupEvent()
         )
         for own_end, warning in ((NOW + timedelta(days=91), ""), (NOW + timedelta(days=90), "expires on 22 Feb 2027")):
             harness.ca.own_end = own_end

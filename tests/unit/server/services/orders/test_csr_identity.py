@@ -121,7 +121,7 @@ async def test_spooled_certificate_without_a_requested_name_is_not_stored(tmp_pa
             await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))
         record = harness.issuing.open_orders.get_record(ID)
         incomplete = ca._sign(attrs.evolve(record.request, identifiers=record.request.identifiers[:1]))
-        harness.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
+        harness.issuing.writer.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
 
         with pytest.raises(CertificateRejected, match=r"does not cover www\.example\.com"):
             await harness.certificates.request(ALICE, certificate_params(san="www.example.com"))

@@ -276,7 +276,7 @@ async def test_removed_issuer_has_no_fallback() -> None:
     async with open_harness() as harness:
         left = Certificate(owner="alice", issuer="gone", domain="example.com")
         assert (
-            await harness.issuing.fallback.next_fallback_request(
+            await harness.issuing.runner.fallback.next_fallback_request(
                 IssuerUnavailable("away"), left, FailoverHistory({"gone"})
             )
             is None

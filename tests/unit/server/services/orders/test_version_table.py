@@ -150,7 +150,7 @@ class Ways:
         await self.certificates.update(ALICE, shop_params(csr=CSR, issuer="second"))
 
     async def resumed_order(self):
-        _, version = await self.harness.issuing.store.read_version(SHOP)
+        _, version = await self.harness.services.orders.store.read_version(SHOP)
         record = OrderRecord(
             certificate=build_reissue_request(self.current),
             csr=parse_csr(CSR).der,

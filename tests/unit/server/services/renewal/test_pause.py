@@ -113,7 +113,7 @@ async def test_pause_is_refused(fields, data_format, message):
         harness = renewing.harness
         stored = await harness.certificates.request(ALICE, certificate_params())
         certificate = replace(stored.certificate, **{"name": "other", "uid": "", **fields})
-        await harness.issuing.store.write(attrs.evolve(stored, certificate=certificate), expected=0)
+        await harness.services.orders.store.write(attrs.evolve(stored, certificate=certificate), expected=0)
         harness.cluster.get_data_format = lambda: data_format
         with pytest.raises(InvalidRequest, match=message):
             await harness.certificates.set_renewal_paused(None, certificate.id, paused=True)

@@ -384,7 +384,7 @@ async def test_secret_changes_without_certificate_changes_do_not_grow_the_snapsh
     storage = await storage_with_snapshot()
     async with leading(storage) as harness:
         for number in range(5):
-            await harness.issuing.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
+            await harness.services.orders.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
             await harness.reconciler.snapshot.update_if_worthwhile()
         assert len(((await storage.get(HEAD)).value or {})["layers"]) == 1
         assert await storage.list(f"{FOLDER}/changes") == []

@@ -74,7 +74,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
         keys, signatures = Counter[str](), Counter[str]()
         listed = (await api.client.get("/api/v1/certificate/metadata", headers=api.token())).json
         for one in map(certificate_from_json, await listed):
-            text = (await api.harness.issuing.store.read(one.id)).cert
+            text = (await api.harness.services.orders.store.read(one.id)).cert
             leaf = x509.load_pem_x509_certificate(text.encode())
             key = leaf.public_key()
             assert isinstance(key, ec.EllipticCurvePublicKey)
