@@ -1,8 +1,9 @@
 """Finds code that reaches a service through another service, such as `self.services.orders.store`.
 
-A service is a class in `server/services` that has methods, and either an `__init__` or attrs' `eq=False`. A service
-that another service has received in its constructor is only for that receiver. Parts that a service creates, such as
-the tables of the cluster state, belong to its interface. Bundles, such as `OrderServices`, exist to hand out services.
+A service is a class in `server/services` that has methods, and an `__init__`, attrs' `eq=False` or a bundle as its
+base. A collaborator that a service has received in its constructor is only for that service. Parts that a service
+creates, such as the tables of the cluster state, belong to its interface. Bundles, such as `OrderServices`, exist to
+hand out services.
 
 The check follows annotations through parameters, attributes, results and variables, but not through containers.
 """
@@ -31,7 +32,7 @@ class _Program:
         self._types: dict[str, str] = {}  # of attributes and of the results of functions, by qualified name
         self._bases: dict[str, list[str]] = {}
         self._received: set[str] = set()  # attributes whose value comes from an argument of the constructor
-        self._services: set[str] = set()
+        self._services: set[str] = set()  # includes adapters
         for _ in range(2):  # a constructor may read attributes of a class that is declared later
             for name, module in modules.items():
                 self._declare_members(name, module, self.scopes[name])
@@ -58,9 +59,9 @@ class _Program:
         }
 
     def is_collaborator(self, owner: str, attribute: str) -> bool:
-        """Return whether an attribute holds a service, a bundle or a port that the service `owner` has received."""
+        """Return whether an attribute holds a service, adapter or bundle that the service `owner` has received."""
         member = self._find_member(owner, attribute)
-        if owner not in self._services or member not in self._received:
+        if not owner.startswith(_SERVICES_PACKAGE) or owner not in self._services or member not in self._received:
             return False
         held = self._types[member]
         is_port = held.startswith(_PORTS_PACKAGE) and "typing.Protocol" in self._bases.get(held, ())
@@ -78,7 +79,7 @@ class _Program:
                 case ast.ClassDef():
                     name = f"{owner}.{node.name}"
                     self._bases[name] = [self.infer_type(base, scope) for base in node.bases]
-                    if name.startswith(_SERVICES_PACKAGE) and _is_service(node):
+                    if _is_service(node):
                         self._services.add(name)
                     self._declare_members(name, node, scope)
                 case ast.AnnAssign(target=ast.Name(id=name)):
@@ -120,6 +121,8 @@ def _is_service(definition: ast.ClassDef) -> bool:
     methods = {node.name for node in definition.body if isinstance(node, Function)}
     if not methods or definition.name.endswith(_BUNDLE_SUFFIXES):
         return False
+    if any(ast.unparse(base).endswith(_BUNDLE_SUFFIXES) for base in definition.bases):
+        return True
     return "__init__" in methods or any("eq=False" in ast.unparse(node) for node in definition.decorator_list)
 
 

@@ -138,7 +138,6 @@ class Store(MemoryStorage):
 
 @attrs.frozen
 class _Keeper:
-    issuers: IssuerRegistry
     prepare_reconfiguration = Store.prepare_reconfiguration
 
     async def start(self, _config: Config) -> None:
@@ -246,12 +245,12 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
         own: dict[str, ChallengeSolver],
         _: object,
         **_options: object,
-    ) -> _Keeper:
+    ) -> tuple[_Keeper, IssuerRegistry]:
         ca = MemoryCa()
         challenges = own["kvring"]
         ca.now = SystemClock().now
         issuers = {_CA.name: ConfiguredIssuer(_CA, ca)}
-        return _Keeper(IssuerRegistry(issuers, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges))
+        return _Keeper(), IssuerRegistry(issuers, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges)
 
     async def run(number: int, *, task_status: trio.TaskStatus[app.RunningServer]) -> None:  # noqa: ASYNC128 the node calls it
         flags = Flags(

@@ -375,7 +375,7 @@ class AcmeOrderService:
         order = self.state.describe_order_for_rate_limits(issuer, names, existing, self.services.limits.budgets.now())
         order_limits.check_ca_rate_limits(self.services, issuer, order)
         if ca_metadata.caa_identities and not order.renewal:
-            verdicts = await evaluate_caa_for_names(self.services.preflight.dns.lookup, ca_metadata, names, solver.type)
+            verdicts = await evaluate_caa_for_names(self.services.dns_solvers.lookup, ca_metadata, names, solver.type)
             forbidden = [f"{name}: {verdict.reason}" for name, verdict in verdicts.items() if verdict.allowed is False]
             if forbidden:
                 raise AcmeProblem(

@@ -74,7 +74,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     """Return the parts of the DNS setup that the viewer may see. `query` filters the built-in providers."""
     app_services = current_services()
     config = app_services.settings.config
-    solvers = app_services.certificates.request_choices.dns
+    solvers = app_services.dns_solvers
     infos = sorted(solvers.list_providers(), key=_name)
     providers = [
         _summarize_dns_provider(info, config.environ, viewer)
@@ -315,7 +315,7 @@ async def write_test_record(
     warning = ""
     error = ""
     credential_sets = app_services.settings.config.dns_credentials
-    solvers = app_services.certificates.request_choices.dns
+    solvers = app_services.dns_solvers
     if unsaved is not None:
         credential_sets = {unsaved.name: unsaved}
         solvers = solvers.with_credentials(credential_sets)

@@ -81,6 +81,6 @@ async def _explain(viewer: Viewer, outage: PredictedOutage) -> Alert:
     """Return an outage's cause. Alerts take another pass over all certificates, so they are built only if needed."""
     services = current_services().alerts
     if outage.crl_issuer or (outage.obstacle and not services.obstacles.is_active(outage.obstacle)):
-        overview = await services.collector.catalogue.build_overview(viewer.read_access)
+        overview = await current_services().catalogue.certificates.build_overview(viewer.read_access)
         return await find_outage_cause(viewer, await collect_visible_alerts(viewer, overview), outage)
     return await explain_outage(services.collector, services.obstacles, outage, (), build_reader(viewer))

@@ -180,6 +180,8 @@ class Services:
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
+    dns_solvers: DnsSolverFactory
+    renewability: RenewabilityMonitor
     issuer_health: IssuerHealthRegistry
     startup_gate: StartupRequestGate
     storage_switch_preview: StorageSwitchPreview
@@ -556,6 +558,8 @@ def _collect_services(
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,
         issuer_settings=administration.issuer_settings,
+        dns_solvers=deps.solvers,
+        renewability=deps.renewability,
         issuer_health=context.issuer_health,
         startup_gate=StartupRequestGate(deps.state),
         storage_switch_preview=StorageSwitchPreview(deps),

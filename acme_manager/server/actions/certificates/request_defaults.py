@@ -189,7 +189,7 @@ async def _choose_wildcard_challenge(viewer: Viewer, caller: Token, params: Cert
     default_provider, _ = get_effective_challenge(Certificate(issuer=params.issuer), issuers)
     if default_provider:
         return ""
-    if all(services.preflight.dns.has_credentials_for(name, caller.username) for name in names):
+    if all(services.dns_solvers.has_credentials_for(name, caller.username) for name in names):
         return AUTO
     choices = await _list_choices(viewer, caller)
     candidates = [*choices.credentials, *choices.providers]

@@ -49,6 +49,16 @@ class AlertCollector(ProblemSources):
         found = await run_rules(state, lambda rule: rule.effect is Effect.BLOCKS_RENEWALS)
         return [problem for problem in chain(*found.values()) if problem.blocks]
 
+    async def list_hidden_alert_keys(self) -> set[str]:
+        """Return the keys of alerts that may be missing from the list of problems without being resolved."""
+        keys = await self.endpoints.list_unverified_alert_keys()
+        keys.update(self.node_alerts.list_all_keys())
+        return keys
+
+    def is_alert_of_dismissed_host(self, alert_key: str) -> bool:
+        """Return whether an alert is about a host that has been dismissed."""
+        return self.hosts.is_alert_of_dismissed_host(alert_key)
+
     async def report_health(self, reader: Reader) -> HealthReport:
         """Return the health that a reader sees, without running the rules that have no effect on health."""
         state = NodeState(sources=self, reader=reader, now=self.deps.clock.now())

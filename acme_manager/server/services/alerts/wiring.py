@@ -75,6 +75,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         last_backup=health.backup,
         issuers=deps.issuers,
         issuer_findings=context.issuer_health,
+        dns_solvers=deps.solvers,
         dns_status=DnsStatusRecords(deps.collections, deps.ring, context.settings, deps.clock),
         renewability=deps.renewability,
         worker_runs=core.activity.worker_runs,

@@ -309,7 +309,7 @@ class CatalogueRowCache:
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
             hold_reason=requirements.hold_reason,
-            awaits_revocation=bool(requirements.hold_reason) and requirements.is_scheduled_for_revocation,
+            awaits_revocation=requirements.is_scheduled_for_revocation,
             revoked=bool(certificate.revoked_at),
             revoked_at=parse_timestamp(certificate.revoked_at),
             awaits_key_replacement=requirements.revoke is RevocationReason.keyCompromise,

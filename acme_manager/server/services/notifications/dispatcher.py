@@ -143,8 +143,7 @@ class NotificationDispatcher:
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
         # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
-        hidden_keys = await self.alerts.endpoints.list_unverified_alert_keys()
-        hidden_keys.update(self.alerts.node_alerts.list_all_keys())
+        hidden_keys = await self.alerts.list_hidden_alert_keys()
         owners = NamePatternMatcher(pattern for receiver in self.notifier.receivers for pattern in receiver.owners)
         problems = await self.alerts.list_all_problems(owners.matches_name)
         hidden_keys.update(problems.unlisted_keys)
@@ -180,7 +179,7 @@ class NotificationDispatcher:
         calendar = _quiet_hours_calendar(receiver)
         owner_filter = functools.cache(NamePatternMatcher(receiver.owners).matches_name) if receiver.owners else None
         incidents = self.notifier.is_incident_receiver(receiver)
-        is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
+        is_dismissed = self.alerts.is_alert_of_dismissed_host
         silences = () if receiver is _AUDIT_LOG_RECEIVER else self.silencer.list_silences_of_receiver(owner_filter)
         notified = await select_notified_alerts(
             problems, owner_filter, _list_sent_keys(state), silences, incidents=incidents

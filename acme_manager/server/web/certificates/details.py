@@ -343,7 +343,7 @@ async def _render_requested_or_deleted_certificate(
     with suppress(ValueError):  # written by a node of another version
         newest = attempt_from_json(attempts[0]) if attempts else None
     attempt_views = [format_attempt_for_template(attempt, now) for attempt in attempts]
-    find_files = current_services().alerts.collector.deps.renewability.find_defining_files
+    find_files = current_services().renewability.find_defining_files
     condition = evaluate_failed_request(newest, now, find_files(newest.request)) if newest else None
     cause_action = None
     if newest and newest.request and condition:

@@ -347,9 +347,7 @@ def build_form_fields_context(form: Form, choices: RequestFormChoices, **extra_c
         "form": form,
         "choices": choices,
         "challenge_groups": groups,
-        "dns_provider_names": sorted(
-            provider.name for provider in current_services().certificates.request_choices.dns.list_providers()
-        ),
+        "dns_provider_names": sorted(provider.name for provider in current_services().dns_solvers.list_providers()),
         "labels": FIELD_LABELS,
         **extra_context,
     }

@@ -90,7 +90,7 @@ class Site:
     async def test_credentials(self, monkeypatch):
         services = SimpleNamespace(
             settings=SimpleNamespace(config=SimpleNamespace(dns_credentials=self.credentials)),
-            certificates=SimpleNamespace(request_choices=SimpleNamespace(dns=self.solvers)),
+            dns_solvers=self.solvers,
         )
         monkeypatch.setattr(dns_actions, "current_services", lambda: services)
         return await dns_actions.write_test_record("corp", "example.com", "")

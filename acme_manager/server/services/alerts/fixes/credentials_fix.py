@@ -94,5 +94,5 @@ def _list_names(certificate: Certificate) -> Sequence[str]:
 
 
 def _list_uncovered_names(context: SystemAlertContext, certificate: Certificate) -> Sequence[str]:
-    dns = context.renewability.current_rule.dns
+    dns = context.dns_solvers
     return [name for name in _list_names(certificate) if not dns.has_credentials_for(name, certificate.owner)]
