@@ -168,7 +168,13 @@ class BulkOperationPreviewer:
             if self._is_key_type_change_impossible(operation, certificate)
         ]
         manual_steps = await list_manual_steps(deps.state, operation)
-        move_warnings = await build_issuer_move_warnings(deps, operation.to, moved) if moved else ()
+        move_warnings = (
+            await build_issuer_move_warnings(
+                deps.renewability.current_rule, deps.issuers, deps.solvers.lookup, operation.to, moved
+            )
+            if moved
+            else ()
+        )
         issuer_previews = {
             name: self._estimate_for_issuer(operation, name, number, orders_by_bucket[name])
             for name, number in issuers.items()
@@ -476,12 +482,16 @@ _CA_TIMEOUT_SECONDS = 15.0
 
 
 async def build_issuer_move_warnings(
-    deps: NodeDeps, target_issuer: str, certificates: Sequence[Certificate]
+    rule: RenewabilityRule,
+    issuers: IssuerRegistry,
+    lookup: DnsLookup,
+    target_issuer: str,
+    certificates: Sequence[Certificate],
 ) -> Sequence[str]:
     """Return a warning for each reason why a move may fail: challenges and CAA records."""
     return [
-        *await _build_challenge_warnings(deps.renewability.current_rule, target_issuer, certificates),
-        *await _build_caa_warnings(deps.issuers, deps.solvers.lookup, target_issuer, certificates),
+        *await _build_challenge_warnings(rule, target_issuer, certificates),
+        *await _build_caa_warnings(issuers, lookup, target_issuer, certificates),
     ]
 
 

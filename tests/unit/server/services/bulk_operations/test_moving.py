@@ -228,7 +228,7 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
         get_record_targets=lambda _name: (),
         has_needed_dns_records=lambda _certificate: False,
     )
-    against = partial(build_issuer_move_warnings, rule)
+    against = partial(build_issuer_move_warnings, rule, issuers, dns.lookup)
     assert await against("new", certificates) == [
         "'new' validates names with HTTP-01 (builtin) instead of DNS-01 (rfc2136): make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new'",
