@@ -179,6 +179,8 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     predictor = partial(
         HostOutagePredictor,
         evaluator=evaluator,
+        state=setup.state,
+        reports=setup.reports,
         access=access,
         unavailable_issuers=fleet.unavailable_issuers,
         now=setup.clock.at,
