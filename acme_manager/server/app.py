@@ -29,6 +29,7 @@ from acme_manager.common.config.model import VAULT_PKI, Config, Flags, IssuerCon
 from acme_manager.common.errors import make_flag_error
 from acme_manager.common.ports.challenges import ChallengeSolver
 from acme_manager.common.ports.issuance import Issuer
+from acme_manager.common.ports.storage import SERVER_READ_CONNECTIONS
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.common.storage.login import VaultCredentialCache
@@ -319,6 +320,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             settings.vault,
             context.registry,
             credential_cache=VaultCredentialCache(folder / _REFUSED_LOGIN_FILE_NAME if folder else None),
+            read_connections=SERVER_READ_CONNECTIONS,
         ) as storage,
         open_cluster_membership(context, storage, embedded) as ring,
         run_in_background() as issuer_nursery,

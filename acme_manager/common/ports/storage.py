@@ -9,6 +9,9 @@ from typing import Any, Protocol
 import attrs
 import msgspec
 
+SERVER_READ_CONNECTIONS = 16
+"""How many reads a server sends at once. Each read takes a round trip if the active storage node is at another site."""
+
 
 @attrs.frozen
 class VersionedValue:

@@ -153,17 +153,20 @@ class VaultClient:
     async def _send_authenticated(
         self, permission: RequiredPermission, request: RequestBuilder, abandon_on_cancel: bool
     ) -> VaultResponse:
+        send = partial(
+            self._transport.send_request, request, abandon_on_cancel=abandon_on_cancel, is_read=permission.is_read
+        )
         token = await self._login.get_token()
         await self._require_kv_v2_engine()
         try:
-            return await self._transport.send_request(request, abandon_on_cancel=abandon_on_cancel)
+            return await send()
         except VaultResponseError as error:
             if error.status != 403:
                 raise
             denied = translate_vault_error(error, permission)
         if await self._login.replace_rejected_token(token):
             try:
-                return await self._transport.send_request(request, abandon_on_cancel=abandon_on_cancel)
+                return await send()
             except VaultResponseError as error:
                 if error.status != 403:
                     raise

@@ -39,6 +39,11 @@ class RequiredPermission(msgspec.Struct, frozen=True):
     capability: str
     path: str
 
+    @property
+    def is_read(self) -> bool:
+        """Whether the request changes nothing."""
+        return self.capability in {"read", "list"}
+
     def __str__(self) -> str:
         return f"{self.capability} on {self.path}"
 

@@ -111,9 +111,14 @@ class RequestBuildingAdapter(Adapter):  # type: ignore[type-arg]  # generic only
 
 
 class VaultTransport:
-    """Sends the requests of an hvac adapter over pooled connections, using the proxies in the environment."""
+    """Sends the requests of an hvac adapter over pooled connections, using the proxies in the environment.
 
-    def __init__(self, config: VaultConfig, *, io_timeout: float, max_connections: int) -> None:
+    All requests share `max_connections`, unless reads get `read_connections` of their own.
+    """
+
+    def __init__(
+        self, config: VaultConfig, *, io_timeout: float, max_connections: int, read_connections: int = 0
+    ) -> None:
         self.consistency = ConsistencyIndexTracker()
         # The latest response's Date, and trio.current_time() then.
         self.last_date_header: tuple[str, float] = (
@@ -124,22 +129,24 @@ class VaultTransport:
         self.adapter = self._new_adapter()
         self._is_embedded = config.socket is not None or config.member_tls is not None
         self.get_server_certificate: Callable[[], bytes] = bytes  # returns Vault's certificate (PEM)
+        pool_size = max_connections + read_connections
         self._pool: ProxyAwareHttpTransport | HttpConnectionPool
         if self._is_embedded:
             tls = config.member_tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used for a socket
             self._pool = HttpConnectionPool(
-                tls, max_connections=max_connections, idle_timeout=_IDLE_TIMEOUT_SECONDS, socket_path=config.socket
+                tls, max_connections=pool_size, idle_timeout=_IDLE_TIMEOUT_SECONDS, socket_path=config.socket
             )
         else:
             tls = ReloadingSslContext(
                 partial(create_client_tls_context, config.ca_file), *filter(None, [config.ca_file])
             )
             self._pool = ProxyAwareHttpTransport(
-                tls, os.environ, max_connections=max_connections, idle_timeout=_IDLE_TIMEOUT_SECONDS
+                tls, os.environ, max_connections=pool_size, idle_timeout=_IDLE_TIMEOUT_SECONDS
             )
             self.get_server_certificate = tls.get_latest_peer_certificate
         self.close = self._pool.aclose  # idle connections
         self._request_limiter = trio.CapacityLimiter(max_connections)
+        self._read_limiter = trio.CapacityLimiter(read_connections) if read_connections else self._request_limiter
         self._request_timeout = _REQUEST_PHASES * io_timeout
         self._anonymous_adapter = RequestBuildingAdapter(config.url, "", io_timeout)
         self._active_node = ActiveNodeResolver(self._anonymous_adapter.base_uri, self.get_unauthenticated)
@@ -152,7 +159,9 @@ class VaultTransport:
         adapter.base_uri = self.adapter.base_uri
         return adapter
 
-    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def send_request(
+        self, build_request: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False
+    ) -> dict[str, Any]:
         """Send a request and return the response's JSON; a response without a body is an empty dict.
 
         With `abandon_on_cancel`, a cancelled caller returns immediately: use it for reads. Otherwise the caller waits
@@ -162,7 +171,7 @@ class VaultTransport:
         Redirects are followed, because a standby uses them to refer to the active node. Embedded storage has no active
         node if it reports so, or if it redirects, which would lead to the last active node.
         """
-        async with FastAcquire(self._request_limiter):
+        async with FastAcquire(self._read_limiter if is_read else self._request_limiter):
             with self._apply_timeout_and_label_errors(abandon_on_cancel=abandon_on_cancel) as timeout_scope:
                 if self.consistency.index or self._is_embedded:
                     self.adapter.base_uri = self._anonymous_adapter.base_uri

@@ -67,6 +67,7 @@ async def open_vault(
     credential_cache: VaultCredentialCache | None = None,
     io_timeout: float = 5.0,
     max_connections: int = 4,
+    read_connections: int = 0,
     stay_logged_in: bool = True,
 ) -> AsyncIterator[VaultStorage]:
     """Open Vault and stay logged in until the block ends; then revoke the token.
@@ -77,8 +78,13 @@ async def open_vault(
     `io_timeout` limits connecting, and then each period of silence, in seconds: keep it shorter than callers' scopes.
     If you open Vault repeatedly, pass the metrics, because they can only be registered once, and a `credential_cache`,
     so that rejected credentials are not retried each time.
+
+    `read_connections` are additional connections for reads. Writes stay limited to `max_connections`, because writes
+    that queue for a slow disk inside Vault would run into `io_timeout`.
     """
-    transport = VaultTransport(config, io_timeout=io_timeout, max_connections=max_connections)
+    transport = VaultTransport(
+        config, io_timeout=io_timeout, max_connections=max_connections, read_connections=read_connections
+    )
     metrics = (
         metrics_or_registry if isinstance(metrics_or_registry, StorageMetrics) else StorageMetrics(metrics_or_registry)
     )

@@ -60,6 +60,7 @@ class Vault:
         self._rng = rng
         self._trace = trace
         self._interceptions: list[Interception] = []
+        self.round_trip_seconds = 0.0  # to a distant active node; a write needs a second round trip for its replication
 
     @contextmanager
     def intercept_write(self, fault: WriteFault, key_suffix: str) -> Iterator[Interception]:
@@ -81,13 +82,13 @@ class Vault:
             return
         _, endpoint, key = path.split("/", 2)
         if request.method in {"GET", "LIST"}:
-            await trio.sleep(self._rng.uniform(*_READ_SECONDS))
+            await trio.sleep(self._rng.uniform(*_READ_SECONDS) + self.round_trip_seconds)
             exchange.response = await self._read(request, endpoint, key)
             return
         interception = self._trigger_interception(exchange.client_host, key)
         if interception and interception.fault is WriteFault.REQUEST_LATE:
             await interception.released.wait()
-        await trio.sleep(self._rng.uniform(*_WRITE_SECONDS))
+        await trio.sleep(self._rng.uniform(*_WRITE_SECONDS) + 2 * self.round_trip_seconds)
         response = await self._write(request, endpoint, key)
         self._trace(f"storage: {request.method} {endpoint}/{key} from {exchange.client_host}: {response.status_code}")
         if interception and interception.fault is WriteFault.RESPONSE_LATE:

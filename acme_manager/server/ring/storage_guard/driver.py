@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, StorageDenied, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.common.observability.deduplication import DeduplicatingErrorLogger
-from acme_manager.common.util.concurrency import WakeupEvent, raise_on_timeout
+from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently, raise_on_timeout
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.copy_mode import explain_test_copy_mismatch
 from acme_manager.server.ring.cluster_identity import ClusterIdentity
@@ -94,11 +94,18 @@ class _RecentStorageWrites:
         Changes from before the last write of the identity record are checked one more time, because storage may have
         been rolled back before a retry wrote that record.
         """
-        for key, change in tuple(self._tracked.items()):
-            with suppress(StorageDenied):  # without permission, the change can't be checked
-                is_stored = await change[1]()
-                if not is_stored and self._tracked.get(key) is change:  # and not replaced by a newer change meanwhile
-                    return False
+        changes = dict(self._tracked)
+
+        async def is_lost(key: str) -> bool:
+            _, is_still_stored = changes[key]
+            try:
+                is_stored = await is_still_stored()
+            except StorageDenied:  # without permission, the change can't be checked
+                return False
+            return not is_stored and self._tracked.get(key) is changes[key]  # and not replaced by a newer change
+
+        if changes and any(await map_concurrently(is_lost, changes)):
+            return False
         self._tracked = {key: change for key, change in self._tracked.items() if change[0] > self._recorded_count}
         return True
 

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from acme_manager.common.errors import AcmeManagerError, Conflict, StaleVersion, StorageDenied, Unavailable
-from acme_manager.common.ports.storage import Storage
+from acme_manager.common.ports.storage import SERVER_READ_CONNECTIONS, Storage
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES
 from acme_manager.server.services.collections.collection import Collection
@@ -114,7 +114,8 @@ class CollectionRegistry:
                     await synchronizer.sync_all()
                     await synchronizer.settle()
 
-        await self._kept_entries.take_over(previous, partial(self._run_for_each, take_over))
+        load_collections = partial(self._run_for_each, take_over, max_concurrency=SERVER_READ_CONNECTIONS)
+        await self._kept_entries.take_over(previous, load_collections)
 
     async def reconcile(self, *, after_rollback: bool, pace: Pace | None = None) -> Sequence[Difference]:
         """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
@@ -209,6 +210,8 @@ class CollectionRegistry:
         self,
         action: Callable[[Collection[Any]], Awaitable[None]],
         condition: Callable[[Collection[Any]], bool] = lambda _collection: True,
+        *,
+        max_concurrency: int = _MAX_CONCURRENT_COLLECTIONS,
     ) -> None:
         """Run an action for the collections that meet a condition. An error in one doesn't stop the others."""
         errors: list[AcmeManagerError] = []
@@ -219,7 +222,7 @@ class CollectionRegistry:
             except AcmeManagerError as error:
                 errors.append(error)
 
-        await map_concurrently(run, list(filter(condition, self)), max_concurrency=_MAX_CONCURRENT_COLLECTIONS)
+        await map_concurrently(run, list(filter(condition, self)), max_concurrency=max_concurrency)
         if errors:
             raise errors[0]
 

@@ -102,8 +102,9 @@ class StorageReconciler:
         compared.
         """
         self.restore_reviews.end_reload()  # of an earlier term
-        changes = await retry_forever(self.deps.access_changes.claim)
-        await retry_forever(self.snapshot.begin_term)
+        async with trio.open_nursery() as nursery:  # the two claims are independent, and writes wait for both
+            nursery.start_soon(retry_forever, self.snapshot.begin_term)
+            changes = await retry_forever(self.deps.access_changes.claim)
         await retry_forever(partial(self.deps.collections.take_over, changes))
         await retry_forever(self.apply_issuer_settings)
         compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))

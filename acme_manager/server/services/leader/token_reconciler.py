@@ -14,7 +14,7 @@ from acme_manager.common.errors import (
     StaleVersion,
     StorageDenied,
 )
-from acme_manager.common.ports.storage import Storage, VersionedValue
+from acme_manager.common.ports.storage import SERVER_READ_CONNECTIONS, Storage, VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
@@ -28,8 +28,6 @@ from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
-
-_MAX_CONCURRENT_READS = 8
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -55,7 +53,7 @@ class TokenReconciler:
             async with self.tokens.lock_token(token_id):
                 await self._reconcile_token(result, token_id, paths_by_id[token_id])
 
-        await map_concurrently(reconcile_with_lock, list(paths_by_id), max_concurrency=_MAX_CONCURRENT_READS)
+        await map_concurrently(reconcile_with_lock, list(paths_by_id), max_concurrency=SERVER_READ_CONNECTIONS)
 
     async def _reconcile_token(self, result: StorageResyncResult, token_id: str, paths: Sequence[str]) -> None:
         current = self.deps.state.tokens.get(token_id)

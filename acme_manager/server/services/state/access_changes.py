@@ -29,7 +29,7 @@ from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.ports.storage import Storage, VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.common.util.coalesced_call import CoalescedCall
-from acme_manager.common.util.concurrency import WakeupEvent
+from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.server.services.state.state import TOKEN_PREFIX, ClusterState
@@ -40,6 +40,7 @@ _log = structlog.get_logger(__name__)
 # A finished change stays in the log within these limits. A new leader that has missed an older change reads all tokens.
 _RETENTION_SECONDS = 30.0
 _MAX_FINISHED_CHANGES = 256
+_MAX_CONCURRENT_REWRITES = 8
 _SAVE_INTERVAL_SECONDS = 1.0
 _DIGEST_MODULUS = 2**128
 
@@ -125,10 +126,8 @@ class AccessChangeLog:
                 self._disable(error)
         self._reset(content)
         self._claimed_term = term
-        for change in content.changes.values():
-            if change.in_progress:
-                for path in change.paths:
-                    await self._rewrite_unchanged(path)
+        unfinished_records = sorted({change.paths for change in content.changes.values() if change.in_progress})
+        await map_concurrently(self._rewrite_unchanged, unfinished_records, max_concurrency=_MAX_CONCURRENT_REWRITES)
         tokens_match = content.token_digest == self._compute_digest()
         return PreviousChanges(changes=content.changes, other_tokens_match=tokens_match)
 
@@ -218,11 +217,12 @@ class AccessChangeLog:
                 self._version = await self._storage.put(self._path, _encode_log(content), expected=stored.version)
                 return content
 
-    async def _rewrite_unchanged(self, path: str) -> None:
-        stored = await self._storage.get(path)
-        if stored.value is not None:
-            with suppress(StaleVersion):  # the delayed write has arrived, and is read next
-                await self._storage.put(path, stored.value, expected=stored.version)
+    async def _rewrite_unchanged(self, paths: Sequence[str]) -> None:
+        for path in paths:  # in order, because the most recently written secret of a token is the valid secret
+            stored = await self._storage.get(path)
+            if stored.value is not None:
+                with suppress(StaleVersion):  # the delayed write has arrived, and is read next
+                    await self._storage.put(path, stored.value, expected=stored.version)
 
     async def _write_log(self) -> None:
         self._forget_old_changes()

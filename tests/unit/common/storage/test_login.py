@@ -34,7 +34,9 @@ class Vault(VaultTransport):
         self.takes = 0.0
         self.revoked: list[str | None] = []
 
-    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def send_request(
+        self, build_request: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False
+    ) -> dict[str, Any]:
         request = build_request()
         await trio.lowlevel.checkpoint()
         if request.url.path.endswith("/revoke-self"):

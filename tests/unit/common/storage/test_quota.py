@@ -39,7 +39,9 @@ class LimitedVault(VaultTransport):
         self.refused = 0
         self.silent = False
 
-    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def send_request(
+        self, build_request: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False
+    ) -> dict[str, Any]:
         request = build_request()
         if self.silent:
             await trio.sleep(5)

@@ -26,7 +26,9 @@ class FakeVault(VaultTransport):
 
     writes = touches = lists = 0
 
-    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def send_request(
+        self, build_request: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False
+    ) -> dict[str, Any]:
         request = build_request()
         await trio.lowlevel.checkpoint()
         if request.url.path.endswith("/login"):
@@ -54,7 +56,9 @@ class SealedVault(FakeVault):
 
     sealed = True
 
-    async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def send_request(
+        self, build_request: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False
+    ) -> dict[str, Any]:
         if build_request().url.path.endswith(FENCE):
             self.request_times = [*getattr(self, "request_times", ()), trio.current_time()]
             if self.sealed:
@@ -115,7 +119,7 @@ async def test_full_disk_is_mentioned_in_later_outage_errors(
     await storage.get("c/one")
     errors: list[VaultNoResponseError | VaultResponseError] = []
 
-    async def refuse(_draft: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
+    async def refuse(_draft: RequestBuilder, *, abandon_on_cancel: bool, is_read: bool = False) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
         raise errors[-1]
 
