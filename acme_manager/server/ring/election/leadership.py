@@ -294,7 +294,17 @@ class ElectionStateMachine:
         if granted and not request.pre_vote:
             self._step_down_for_other_node(now)
             self._next_attempt_at = self._voter.promise_expires_at + self._compute_candidacy_delay()
+        elif granted and self._should_yield_to(sender):
+            self._abandon_candidacy(now)
         self._effects.append(SendElectionMessage(sender, reply))
+
+    def _should_yield_to(self, rival: str) -> bool:
+        """Break the tie between two pre-votes that have crossed, after which both nodes would vote for themselves.
+
+        Only a first attempt yields, so that a rival that can't win does not block the election.
+        """
+        is_in_pre_vote = self._candidacy is not None and self._candidacy.phase is CandidacyPhase.PRE_VOTE
+        return is_in_pre_vote and self._failed_attempts == 0 and rival < self._local_name
 
     def _is_eligible_candidate(self, name: str, request: VoteRequest) -> bool:
         """Return True if the candidate's release can read the storage format, and it has read the newest record."""
