@@ -16,7 +16,7 @@ import msgspec
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.audit.entries import with_typed_fields
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -105,6 +105,8 @@ async def find_shared_names(state: ClusterState, certificates: Collection[Certif
     """Return the names of other owners' certificates that these certificates cover, directly or by a wildcard."""
     by_name = defaultdict[str, list[Certificate]](list)
     for certificate in certificates:
+        if is_server_certificate(certificate):  # an administrator has set these names, and no other owner gets the key
+            continue
         for name in _lowercase_names(certificate):
             by_name[name].append(certificate)
     shared = dict[tuple[str, str], SharedName]()  # by the new certificate, and the owner who had the name

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.alerts.receivers import compute_notified_alerts
-from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.services.harness import MovableClock, certificate_params
 from tests.unit.server.web.browser import administrator, owner
 
 CERTIFICATE = "/api/v1/certificate"
@@ -84,3 +85,12 @@ async def test_wildcards_and_names_added_later_count_as_shared(name: str, shared
         assert await api.services.certificates.shared_names.run_once() == {"names": shared}
         await api.client.post(f"{CERTIFICATE}/renew", json=body, headers=api.token(username="blog"))
         assert await api.services.certificates.shared_names.run_once() == {"names": 0}
+
+
+async def test_server_may_have_the_name_of_a_site_without_an_alert() -> None:
+    async with open_api() as api, audited(api):
+        await request(api, "shop", "www.example.com")
+        server_params = certificate_params(domain="www.example.com", name="api.tls")
+        await api.harness.certificates.request(SERVER_CALLER, server_params)
+        assert await api.services.certificates.shared_names.run_once() == {"names": 0}
+        assert await needs(api) == []
