@@ -12,7 +12,7 @@ from acme_manager.admin_cli.errors import CliError, NoAccess
 from acme_manager.admin_cli.output import Columns, is_terminal, print_items, print_json, print_line
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
-_SERVER_OWNER = "acme-server"  # of the server's own certificates
+SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
 
 
 class Session:
@@ -87,7 +87,7 @@ class Session:
         owner_field = columns.get("Owner")
         if items and isinstance(owner_field, str) and self.hidden_owner:
             owners = {item.get(owner_field) for item in items}
-            if owners <= {self.hidden_owner, _SERVER_OWNER, "", None}:
+            if owners <= {self.hidden_owner, SERVER_OWNER, "", None}:
                 columns = {heading: source for heading, source in columns.items() if heading != "Owner"}
         print_items(items, columns, empty=empty)
 

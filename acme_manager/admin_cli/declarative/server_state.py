@@ -23,6 +23,7 @@ from acme_manager.admin_cli.declarative.model import (
     Settings,
 )
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.session import SERVER_OWNER
 from acme_manager.common.portable.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {
@@ -34,7 +35,6 @@ _LIST_PATH_BY_SECTION = {
     ENDPOINT.section: "/endpoints",
 }
 _NEWER_KINDS = (DNS_CREDENTIALS, ISSUER, ENDPOINT)  # older releases have neither their routes nor their sections
-_SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
 _DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
 
 
@@ -117,7 +117,7 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
         has_declarable_rights = record.get("has_read_only_bindings") and any(map(record.get, ("installs", "domains")))
         return bool(record.get("token_name") and (has_declarable_rights or not record.get("certificates")))
     if kind is CERTIFICATE:
-        return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != _SERVER_OWNER
+        return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != SERVER_OWNER
     return True
 
 

@@ -13,6 +13,7 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.object_names import format_id, split_owner
 from acme_manager.admin_cli.options import combine_options
+from acme_manager.admin_cli.session import SERVER_OWNER
 from acme_manager.admin_cli.text import format_command, format_count
 
 _MAX_CANDIDATES = 10
@@ -111,7 +112,9 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
     if issuer and not matches:  # after a move, the server's filter no longer matches the issuer in the ID
         matches = [match for match in _search(client, owner=owner, domain=certificate) if match.issuer == issuer]
     if matches:
-        return _require_one(matches, certificate)
+        # The web UI may have the same domain as a site. The domain then means the site's certificate.
+        user_matches = [match for match in matches if match.owner != SERVER_OWNER or match.name == certificate]
+        return _require_one(user_matches or matches, certificate)
     similar = _search(client, **filters, q=certificate)
     advice = "Run 'acme-manager certificate list'. For running and failed requests, run 'acme-manager status'."
     if similar:
