@@ -35,6 +35,7 @@ from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.common.storage.login import VaultCredentialCache
 from acme_manager.common.storage.markers import StorageMarkers
 from acme_manager.common.storage.packing import PackingStorage
+from acme_manager.common.storage.quiet_period import QuietPeriod
 from acme_manager.common.storage.vault import VaultStorage, open_vault
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
@@ -125,6 +126,7 @@ async def open_cluster_membership(
         location=_describe_storage_location(config.vault, settings.address.host),
         token_path=keys.strip_slashes(config.vault.token_prefix),
         explain_why_not_to_start_empty=markers.explain_why_not_to_start_empty,
+        is_quiet=storage.quiet_period.is_active,
     )
     with bound_transport as transport:
         async with (
@@ -321,6 +323,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             context.registry,
             credential_cache=VaultCredentialCache(folder / _REFUSED_LOGIN_FILE_NAME if folder else None),
             read_connections=SERVER_READ_CONNECTIONS,
+            quiet_period=QuietPeriod(embedded.is_only_member) if embedded else None,
         ) as storage,
         open_cluster_membership(context, storage, embedded) as ring,
         run_in_background() as issuer_nursery,

@@ -32,6 +32,9 @@ class MemoryFence:
         await self._pass()
         return self.fence, self.version
 
+    async def confirm_unchanged(self, fence: FenceRecord, version: int) -> bool:
+        return False  # like an external Vault, which has no quiet periods
+
     async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         await self._pass()
         if expected != self.version:

@@ -44,6 +44,7 @@ from acme_manager.common.storage.keys import (
 from acme_manager.common.storage.login import VaultCredentialCache, VaultLoginManager
 from acme_manager.common.storage.metrics import StorageMetrics
 from acme_manager.common.storage.pki import PkiEngine
+from acme_manager.common.storage.quiet_period import QuietPeriod
 from acme_manager.common.storage.transport import RequestBuilder, VaultTransport
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently, run_in_background, sort_cooperatively
@@ -69,6 +70,7 @@ async def open_vault(
     max_connections: int = 4,
     read_connections: int = 0,
     stay_logged_in: bool = True,
+    quiet_period: QuietPeriod | None = None,
 ) -> AsyncIterator[VaultStorage]:
     """Open Vault and stay logged in until the block ends; then revoke the token.
 
@@ -91,7 +93,7 @@ async def open_vault(
     credential_cache = credential_cache or VaultCredentialCache()
     credential_cache.load_saved_rejection(config, trio.current_time(), SystemClock().now())
     login = VaultLoginManager(config, transport, metrics, credential_cache)
-    storage = VaultStorage(config, transport, login, metrics)
+    storage = VaultStorage(config, transport, login, metrics, quiet_period)
     try:
         async with storage.maintain_login() if stay_logged_in else nullcontext():
             yield storage
@@ -111,12 +113,18 @@ class VaultStorage(Storage):
     """
 
     def __init__(
-        self, config: VaultConfig, transport: VaultTransport, login: VaultLoginManager, metrics: StorageMetrics
+        self,
+        config: VaultConfig,
+        transport: VaultTransport,
+        login: VaultLoginManager,
+        metrics: StorageMetrics,
+        quiet_period: QuietPeriod | None = None,
     ) -> None:
         self._config = config
         self._transport = transport
         self._login = login
         self._metrics = metrics
+        self.quiet_period = quiet_period or QuietPeriod()
         self.get_server_certificate = transport.get_server_certificate
         self.try_login_again = login.retry_rejected_credentials
         self.fetch_secret_id_validity = login.fetch_secret_id_validity
@@ -190,7 +198,10 @@ class VaultStorage(Storage):
         document = dict(value)
         if may_pack and should_pack_record(value):
             document = await trio.to_thread.run_sync(pack_record, value)
-        with self._count_operation("put", key):
+        with (
+            self._count_operation("put", key),
+            self.quiet_period.track_write(is_fence_record=is_leader_fence_path(key)),
+        ):
             may_have_succeeded = False
             for may_repeat in (True, False):
                 started_at = trio.current_time()
@@ -227,9 +238,10 @@ class VaultStorage(Storage):
     @override
     async def undelete(self, key: str, version: int) -> None:
         permission = self._build_required_permission("update", "undelete", key)
-        await self._send_allowing_missing(
-            permission, lambda: self._kv.undelete_secret_versions(key, [version], self._engine)
-        )
+        with self.quiet_period.track_write():
+            await self._send_allowing_missing(
+                permission, lambda: self._kv.undelete_secret_versions(key, [version], self._engine)
+            )
 
     @override
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
@@ -279,8 +291,9 @@ class VaultStorage(Storage):
 
         Lists both prefixes once, without retries: that requires a live, unsealed Vault, a login, and a capability that
         policies often lack. Vault scans all secrets for a listing, so after a recent full listing an empty subfolder is
-        listed instead. Then a write is tested, unless one has just succeeded: a standby serves reads even if the active
-        node is down. While rate limited, Vault is probed at most every ten seconds, to leave the quota to other work.
+        listed instead. Then a write is tested, except right after a write and in a quiet period: a standby serves reads
+        even if the active node is down. While rate limited, Vault is probed at most every ten seconds, to
+        leave the quota to other work.
         """
         now = trio.current_time()
         if (
@@ -311,7 +324,7 @@ class VaultStorage(Storage):
             self._denial = error if isinstance(error, StorageDenied) else None
             return None if is_caused_by_rate_limit(error) else str(error)
         self._denial = None
-        if trio.current_time() < self._last_write_at + _WRITE_CHECK_INTERVAL_SECONDS:
+        if self.quiet_period.is_active() or trio.current_time() < self._last_write_at + _WRITE_CHECK_INTERVAL_SECONDS:
             return None
         reason: str | None = f"no response within {_WRITE_CHECK_TIMEOUT_SECONDS:g} s"
         with trio.move_on_after(_WRITE_CHECK_TIMEOUT_SECONDS):
@@ -335,9 +348,10 @@ class VaultStorage(Storage):
         started_at = trio.current_time()
         try:
             build_request = partial(self._kv.destroy_secret_versions, key, [0], self._engine)
-            await self._client.send_request(
-                permission, build_request, abandon_on_cancel=True, single_attempt=single_attempt, urgent=urgent
-            )
+            with self.quiet_period.track_write():
+                await self._client.send_request(
+                    permission, build_request, abandon_on_cancel=True, single_attempt=single_attempt, urgent=urgent
+                )
         except StorageDenied as error:
             self._token_denied_test_write = self._transport.adapter.token or ""  # each refusal would cost a login
             if not self._token_denied_test_write:
@@ -378,7 +392,7 @@ class VaultStorage(Storage):
 
     async def _send_delete_request(self, key: str, permission: RequiredPermission, request: RequestBuilder) -> None:
         """Send a request whose response is not needed, and which may find nothing to remove."""
-        with self._count_operation("delete", key):
+        with self._count_operation("delete", key), self.quiet_period.track_write():
             await self._send_allowing_missing(permission, request)
 
     async def _send_allowing_missing(

@@ -92,6 +92,13 @@ class OpenBaoSupervisor:
             return ()
         return self._node.raft_hosts
 
+    def is_only_member(self) -> bool:
+        """Return True if Raft has last reported no other member, so that no other OpenBao can accept writes.
+
+        A node may have joined since, but without a vote: maintenance.py records a member before promoting the member.
+        """
+        return self.address is not None and self._node.raft_hosts == {self.address.host}
+
     async def check_rejoined(self) -> str | None:
         """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""
         if not self.usable.is_set():

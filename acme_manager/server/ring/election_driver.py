@@ -381,7 +381,11 @@ class ElectionDriver:
             write = replace(write, fence=replace(write.fence, since=since))
         outcome = FenceWriteOutcome.UNKNOWN
         try:
-            outcome = await self._fences.write(write.fence, write.expected_version)
+            may_read = self._state_machine.may_read_instead(write)
+            if may_read and await self._fences.confirm_unchanged(write.fence, write.expected_version):
+                outcome = FenceWriteOutcome.UNCHANGED
+            else:
+                outcome = await self._fences.write(write.fence, write.expected_version)
             self.write_failure_log.log_recovery()
         except Unavailable as error:
             self.write_failure_log.log_failure(error)

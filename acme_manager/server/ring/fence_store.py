@@ -27,8 +27,8 @@ class FenceRecordStore:
     """Stores the fence record, for which all nodes compete, and the identity record, under two keys of a Storage.
 
     `location` describes the storage for messages. `token_path` is the path of the API tokens in the same storage.
-    `explain_why_not_to_start_empty` returns a message if storage without either record has lost its data. The caller
-    sets timeouts.
+    `explain_why_not_to_start_empty` returns a message if storage without either record has lost its data. `is_quiet`
+    returns True during a quiet period (storage/quiet_period.py). The caller sets timeouts.
     """
 
     def __init__(
@@ -39,9 +39,12 @@ class FenceRecordStore:
         location: str = "",
         token_path: str = "",
         explain_why_not_to_start_empty: Callable[[], Awaitable[str]] | None = None,
+        *,
+        is_quiet: Callable[[], bool] = bool,
     ) -> None:
         self._storage = storage
         self._key = key
+        self._is_quiet = is_quiet
         self._identity_key = identity_key
         self.location = location
         self.token_path = token_path
@@ -55,6 +58,14 @@ class FenceRecordStore:
         """
         stored = await self._storage.get_consistent(self._key, max_age=_MAX_READ_AGE_SECONDS)
         return (None if stored.value is None else fence_from_json(stored.value)), stored.version
+
+    async def confirm_unchanged(self, fence: FenceRecord, version: int) -> bool:
+        """Return True if a read in a quiet period finds exactly this record and version. Raises Unavailable."""
+        if not self._is_quiet():
+            return False
+        stored = await self._storage.get(self._key)
+        is_unchanged = stored.version == version and stored.value == fence_to_json(fence)
+        return is_unchanged and self._is_quiet()  # storage may have gained a member during the read
 
     async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         """Replace the fence record if its version is `expected`. Raises Unavailable if the outcome is unknown."""
@@ -83,14 +94,17 @@ class FenceRecordStore:
         """Write the identity record if storage has none. Return True if the record was written."""
         return await self.write_identity(identity, 0) is FenceWriteOutcome.OK
 
-    async def detect_active_leader(self) -> str:
+    async def detect_active_leader(self, *, is_run_by_server: bool) -> str:
         """Return the name of a leader that keeps writing the fence record, or an empty string.
 
-        Takes several seconds.
+        Takes several seconds. If this is embedded storage that `is_run_by_server`, the record's holder counts as active
+        without a write, because the holder may be in a quiet period.
         """
         stored = await self._storage.get_consistent(self._key)
         if stored.value is None or stored.value.get("vacant"):
             return ""
+        if is_run_by_server:
+            return str(stored.value.get("holder"))
         await trio.sleep(LeaseConfig().takeover_quiet_period)
         unchanged = (await self._storage.get_consistent(self._key)).version == stored.version
         return "" if unchanged else str(stored.value.get("holder"))

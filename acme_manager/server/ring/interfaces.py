@@ -87,6 +87,9 @@ class GuardedFence(Protocol):
     async def read(self) -> tuple[FenceRecord | None, int]:
         """Return the fence record and its version. Raises Unavailable, or ValueError if the record is damaged."""
 
+    async def confirm_unchanged(self, fence: FenceRecord, version: int) -> bool:
+        """Return True if a read in a quiet period finds exactly this record and version. Raises Unavailable."""
+
     async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         """Replace the fence record if its version is `expected`. Raises Unavailable."""
 

@@ -37,7 +37,7 @@ from acme_manager.server.services.backup.directory import (
     is_cluster_id,
     parse_backup_name,
 )
-from acme_manager.server.services.runtime.storage import open_storage
+from acme_manager.server.services.runtime.storage import must_start_embedded_storage, open_storage
 
 _STORAGE_CONNECTIONS = 8
 
@@ -71,6 +71,7 @@ async def restore_data(config: Config, flags: Flags, backup: VerifiedBackup) -> 
     """Write a backup's data into the configured storage. Raises BackupInvalid, Conflict, OSError and storage errors."""
     header = backup.header
     footer = backup.footer
+    is_run_by_server = await _is_storage_run_by_server(config)
     async with open_storage(
         config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
     ) as storage:
@@ -79,6 +80,7 @@ async def restore_data(config: Config, flags: Flags, backup: VerifiedBackup) -> 
             storage=packing_storage,
             prefixes=get_backup_prefixes(config.vault),
             as_test_copy=config.common.test_copy,
+            is_run_by_server=is_run_by_server,
         )
         safety_copy = await _inspect_existing_data(config, flags, packing_storage, restorer, backup)
         overwritten = await restorer.prepare_storage(
@@ -93,6 +95,11 @@ async def restore_data(config: Config, flags: Flags, backup: VerifiedBackup) -> 
             await backup.read_secrets(restorer.restore_secrets)
             await restorer.finish_restore(overwritten)
     print(f"{footer.secrets} secrets restored, as of {header.made} (the time of the backup).")
+
+
+async def _is_storage_run_by_server(config: Config) -> bool:
+    """Return True if storage is embedded, and its server is running. Call this before the command opens storage."""
+    return config.vault.socket is not None and not await must_start_embedded_storage(config)
 
 
 def _compare_configurations(config: Config, flags: Flags, header: BackupHeader) -> None:
@@ -157,8 +164,14 @@ async def _print_dry_run(config: Config, flags: Flags, backup: VerifiedBackup) -
         print(f"Would create storage in {config.embedded.path}")
         _print_secret_changes(backup_keys, ())
     else:
+        is_run_by_server = await _is_storage_run_by_server(config)
         async with open_storage_for_dry_run(config, flags) as storage:
-            restorer = BackupRestorer(storage=storage, prefixes=prefixes, as_test_copy=config.common.test_copy)
+            restorer = BackupRestorer(
+                storage=storage,
+                prefixes=prefixes,
+                as_test_copy=config.common.test_copy,
+                is_run_by_server=is_run_by_server,
+            )
             existing_keys = await list_stored_keys(storage, prefixes)
             if await restorer.is_interrupted_restore_of(backup.header):
                 print("Would continue an interrupted restore of this backup")

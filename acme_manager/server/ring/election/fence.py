@@ -7,7 +7,7 @@ A lease (leases.py) tells a node when to stop leading. The fence record adds thr
 - The leader rereads the record before an action such as an order or a revocation (`confirm_leadership`), and steps down
   if the record has a newer term.
 - The leader rewrites the record periodically, and steps down if it can't (term.py). So a node without a majority can
-  find out that no leader is left (takeover.py).
+  find out that no leader is left (takeover.py). In a quiet period, a single node only reads an unchanged record.
 
 Storage can't make the write of another record depend on the fence record. A former leader's write may therefore arrive
 in the next term, and only that write's own check-and-set can stop it. services/state/access_changes.py explains how a

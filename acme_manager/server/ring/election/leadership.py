@@ -81,6 +81,10 @@ class ElectionStateMachine:
         """Return True if this node leads, but steps down within seconds unless it writes the fence record."""
         return self._leader_term is not None and now > self._leader_term.storage_deadline - self._config.storage_timeout
 
+    def may_read_instead(self, write: WriteFence) -> bool:
+        """Return True if the driver may report the write as UNCHANGED, after a read that can't be stale."""
+        return self._leader_term is not None and self._leader_term.may_read_instead(write)
+
     def get_leader_name(self, now: float) -> str | None:
         """Return the leader, as far as this node knows."""
         if self.get_leader_term(now) is not None:

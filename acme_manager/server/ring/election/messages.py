@@ -139,6 +139,7 @@ class FenceWriteOutcome(enum.Enum):
     """The outcome of writing the fence record."""
 
     OK = enum.auto()
+    UNCHANGED = enum.auto()  # nothing was written: a current read has found this record at the expected version
     STALE = enum.auto()  # storage has a different version than expected
     UNKNOWN = enum.auto()  # it failed, or may have: the write may still take effect later
 

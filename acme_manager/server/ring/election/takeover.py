@@ -1,6 +1,6 @@
 """Recovery for a node that can't reach a majority: it claims the fence record, and takes over if no leader objects.
 
-Every leader writes the record periodically, and steps down if it can't. So a node that has long been the only writer
+Every leader overwrites a claim with its next heartbeat, or steps down. So a node that has long been the only writer
 knows that there is no leader. Only successful writes count, because reads may be stale (docs/internals/leadership.md).
 """
 

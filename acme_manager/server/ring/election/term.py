@@ -25,7 +25,7 @@ _MIN_PAUSE_SECONDS = 3.0
 class LeaderTerm:
     """A term that this node leads.
 
-    The node leads only as long as it can write the fence record; a node without a majority relies on that
+    The node leads only as long as its heartbeats reach storage; a node without a majority relies on that
     (takeover.py). While a change to the voter list is being written, storage may hold the old list or the new list. So
     the lease is valid only while a majority of both lists has promised.
     """
@@ -36,7 +36,7 @@ class LeaderTerm:
     version: int  # of the record that holds `fence`
     votes: LeaderLease  # the promises from the election; `lease` has those from renewals
     started_at: float
-    written_at: float  # when the last write that succeeded was sent
+    written_at: float  # when the last successful write, or the read that replaced the write, was sent
     pending_write: WriteFence | None = None
     forgotten_voters: set[str] = attrs.field(factory=set)
     lease: LeaderLease = attrs.field(
@@ -170,6 +170,10 @@ class LeaderTerm:
         self._write_was_stale = False
         return self.pending_write
 
+    def may_read_instead(self, write: WriteFence) -> bool:
+        """Return True if the write is a single node's heartbeat that neither changes the record nor answers a claim."""
+        return self._is_single_node and write == WriteFence(self.fence, self.version)
+
     def handle_write_outcome(self, write: WriteFence, outcome: FenceWriteOutcome, now: float) -> bool:
         """Handle the outcome of a write. Return True if the version was stale, so that the record must be reread."""
         pending = self.pending_write
@@ -179,6 +183,7 @@ class LeaderTerm:
             if write.fence != self.fence:
                 self.fence = write.fence
             self.version = write.expected_version + 1
+        if outcome in {FenceWriteOutcome.OK, FenceWriteOutcome.UNCHANGED}:
             self.pending_write = None
             self.written_at = self._write_sent_at
             self.forgotten_voters &= set(self.fence.voters)

@@ -278,6 +278,17 @@ class StorageGuardDriver:
         self._verified_fence = fence_and_version
         return fence_and_version
 
+    async def confirm_unchanged(self, fence: FenceRecord, version: int) -> bool:
+        """Return True if a read in a quiet period finds exactly this record and version. Raises Unavailable."""
+        if self.error is not None:
+            return False
+        is_unchanged = await self._run_with_timeout(
+            lambda: self._record_store.confirm_unchanged(fence, version), self._lease_config.fence_write_timeout
+        )
+        if is_unchanged:
+            self._wakeup.notify()  # only the identity record reveals the restore of a snapshot from this quiet period
+        return is_unchanged
+
     async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         """Replace the fence record if its version is `expected`, and this storage is the cluster's.
 

@@ -362,6 +362,7 @@ class BackupRestorer:
     storage: Storage
     prefixes: Mapping[Prefix, str]
     as_test_copy: bool = False
+    is_run_by_server: bool = False  # True for embedded storage whose server is running
 
     @cached_property
     def _facts(self) -> StoredFacts:
@@ -454,7 +455,9 @@ class BackupRestorer:
                 "the backup has no certificates: it was made from a storage location that no node had used. "
                 "Restoring this backup would erase your data: use another backup file"
             )
-        leader = await self._fence_store.detect_active_leader() if existing_keys else None
+        if not existing_keys:
+            return
+        leader = await self._fence_store.detect_active_leader(is_run_by_server=self.is_run_by_server)
         if leader:
             raise Conflict(f"node '{leader}' is the leader of a cluster that uses this storage: stop all nodes first")
 

@@ -1,4 +1,4 @@
-"""What a single node guarantees, however long the node has been idle."""
+"""What a single node with an external Vault guarantees, however long the node has been idle."""
 
 from __future__ import annotations
 
