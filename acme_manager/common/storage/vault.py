@@ -315,8 +315,11 @@ class VaultStorage(Storage):
             if started_at < self._last_listed_at + _FULL_LIST_INTERVAL_SECONDS
             else strip_slashes
         )
+        prefixes = [self._config.certificate_prefix]
+        if not self.quiet_period.is_active():  # the server sets the policy of embedded storage, so one prefix suffices
+            prefixes.append(self._config.token_prefix)
         try:
-            for prefix in (self._config.certificate_prefix, self._config.token_prefix):
+            for prefix in prefixes:
                 await self._list_folder(to_folder(prefix), single_attempt=True)
             if to_folder is strip_slashes:
                 self._last_listed_at = started_at

@@ -54,6 +54,7 @@ class StorageReachability:
     """
 
     def __init__(self, ring: ClusterPort, address: StorageNodeAddress) -> None:
+        self._node_name = ring.name
         self._attribute = NodeAttribute(ring, "storage endpoint")
         self._endpoint = StorageEndpoint(
             start_id=secrets.token_hex(4), host=address.host, port=address.port + 1, address=address.expected_address
@@ -62,9 +63,17 @@ class StorageReachability:
 
     async def run(self) -> None:
         """Test each start of another node until it is reachable, and publish the results. Never returns."""
-        while True:
-            await self.check_other_nodes()
-            await trio.sleep(_CHECK_INTERVAL_SECONDS)
+        other_node_seen = trio.Event()
+
+        def on_endpoint_changed(node: str, _value: bytes | None) -> None:
+            if node != self._node_name:
+                other_node_seen.set()
+
+        with self._attribute.watch_changes(on_endpoint_changed):
+            while True:
+                await self.check_other_nodes()
+                await trio.sleep(_CHECK_INTERVAL_SECONDS)
+                await other_node_seen.wait()
 
     async def check_other_nodes(self) -> None:
         """Connect once to each node that is not known to be reachable, and publish the results."""

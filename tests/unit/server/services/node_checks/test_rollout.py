@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 
 import trio
 from trio.testing import MockClock
 
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.embedded_storage.node import StorageNodeAddress
 from acme_manager.server.services.node_checks.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.server.services.runtime.readiness import NodeHealthChecker
@@ -61,6 +63,20 @@ async def test_node_that_is_cut_off_from_a_working_leader_holds_the_rollout(auto
         await trio.sleep(35)
         assert health.rollout_error is None
         nursery.cancel_scope.cancel()
+
+
+async def test_single_node_starts_its_checks_when_another_node_appears(autojump_clock: MockClock, monkeypatch) -> None:
+    monkeypatch.setattr("acme_manager.server.services.node_checks.rollout._can_connect", AsyncMock(return_value=True))
+    shared = SingleNode()
+    address = StorageNodeAddress(host="localhost", port=1, members=[])
+    first, second = (StorageReachability(Voter(name, shared), address) for name in "ab")
+    async with run_in_background(first.run):
+        await trio.sleep(10)
+        assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 1
+        await second.check_other_nodes()
+        assert await second.check_reached_by_all() is not None
+        await trio.sleep(3)
+        assert await second.check_reached_by_all() is None
 
 
 async def test_node_is_reachable_only_when_its_name_leads_to_its_current_address() -> None:
