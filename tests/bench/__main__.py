@@ -113,7 +113,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seconds", type=int, default=10, help="api: how long each load lasts; ring: the rest; busy")
     comparing = ", ".join(_COMPARING_BENCHES)
     parser.add_argument("--beside", metavar="COMMIT", help=f"{comparing}: also measure this commit, in the same run")
-    parser.add_argument("--idle", type=int, default=60, help="agent, idle: seconds to measure at rest; 0 for none")
+    parser.add_argument("--idle", type=int, help="seconds to measure at rest (agent: 60, idle: 490); 0 for none")
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages are missing")
     args = parser.parse_args(arguments)
     selected = _GROUPS.get(args.what, (args.what,))

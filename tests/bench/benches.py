@@ -30,7 +30,7 @@ from tests.bench.figures import say
 from tests.bench.fleet import bench_fleet
 from tests.bench.hosts import bench_hosts
 from tests.bench.http import bench_http
-from tests.bench.idle import bench_idle
+from tests.bench.idle import TWO_QUIET_PERIODS_SECONDS, bench_idle
 from tests.bench.imports import bench_imports
 from tests.bench.issue import Plan, bench_issue
 from tests.bench.journeys import bench_journeys
@@ -89,10 +89,10 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "requests": partial(bench_requests, 10_000),
         "event-loop": partial(bench_event_loop, 100_000),
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
-        "agent": partial(bench_agent, rounds, given.idle, sources),
+        "agent": partial(bench_agent, rounds, 60 if given.idle is None else given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
-        "idle": partial(bench_idle, given.idle, sources),
+        "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
         "endpoints": partial(bench_endpoints, 5000, max(given.seconds, 30)),
         "connections": partial(bench_connections, given.connections, sources),

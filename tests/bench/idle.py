@@ -20,6 +20,7 @@ from tests.support.embedded_cluster import Embedded, open_embedded_cluster
 from tests.support.program import new_folder
 from tests.support.source_tree import SourceTree
 
+TWO_QUIET_PERIODS_SECONDS = 490  # a run of less than one period may contain no heartbeat write
 _CERTIFICATES = 5
 _SETTLE_SECONDS = 70.0  # until the work that follows a start and an order is done
 

@@ -97,7 +97,7 @@ class OpenBaoSupervisor:
 
         A node may have joined since, but without a vote: maintenance.py records a member before promoting the member.
         """
-        return self.address is not None and self._node.raft_hosts == {self.address.host}
+        return self.address is not None and self._node.raft_hosts == frozenset({self.address.host})
 
     async def check_rejoined(self) -> str | None:
         """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""

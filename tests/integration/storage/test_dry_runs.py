@@ -73,6 +73,8 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
             await check_dry_run(name)
         with pytest.raises(CommandFailed, match="is not a storage snapshot"):
             await cluster.command(node, "storage", "snapshot", str(files / "key"))
+        with pytest.raises(CommandFailed, match="stop all nodes first"):  # although an idle node writes no heartbeats
+            await cluster.command(node, "restore", *restore)
         await node.program.stop()
         await check_dry_run("restore")
         await check_dry_run("storage reset")

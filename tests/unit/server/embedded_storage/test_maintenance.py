@@ -71,6 +71,23 @@ async def test_only_a_healthy_single_node_is_checked_less_often(
     assert trio.current_time() - started_at == seconds
 
 
+async def test_node_stops_being_the_only_member_before_another_member_can_be_promoted(loop, monkeypatch):
+    supervisor = OpenBaoSupervisor(loop.node, MagicMock())
+    loop.node.raft_hosts = None
+    assert not supervisor.is_only_member()
+
+    monkeypatch.setattr(loop, "_check_own_membership", AsyncMock(return_value=RaftMembership.MEMBER))
+    monkeypatch.setattr(loop, "_check_for_foreign_members", AsyncMock(return_value=""))
+    monkeypatch.setattr(loop, "_plan_membership_changes", AsyncMock(side_effect=VaultNoResponseError("silent")))
+    for letters in ("L", "LN"):
+        servers = build_servers(letters)
+        loop.node.address.host = servers[0].host
+        state = RaftState(leader=loop.marker.node_id, servers={server.id: server for server in servers})
+        with pytest.raises(VaultNoResponseError):
+            await loop._maintain_with_leader(state)
+        assert supervisor.is_only_member() == (letters == "L")
+
+
 async def test_voters_are_recorded_after_each_change_or_failure(loop):
     update = loop.node.stateful_set.update_config_map = AsyncMock(side_effect=[StorageUnavailable("down"), None, None])
     for letters in ("LNN", "LNN", "LNN", "LVV"):
