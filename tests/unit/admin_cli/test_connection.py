@@ -324,6 +324,7 @@ async def test_login_explains_a_url_without_the_api():
     assert "has no ACME Manager API" in result.stderr
 
 
+@pytest.mark.exhaustive
 async def test_text_from_the_server_never_controls_the_terminal():
     hostile = "[link=https://x.test][red]\x1b]0;title\x07\x9b2J\r\u202e"
     team = {"owner": hostile, "groups": ["g" * 60], "names": [], "certificates": 0, "max_certificates": 0}

@@ -130,6 +130,7 @@ async def test_time_out_of_range_is_a_usage_error():
     assert (await run_cli("audit", "list", "--since", "9999y")).exit_code == 2
 
 
+@pytest.mark.exhaustive
 async def test_completion_offers_the_names_that_the_caller_can_see():
     async with open_cli() as cli:
         await harness.given_receiver(cli.scene)

@@ -105,6 +105,7 @@ async def test_shell_completion(words, expected):
     assert (await run_cli(environ=environ)).stdout.split() == [f"plain,{expected}"]
 
 
+@pytest.mark.exhaustive
 def test_certificate_list_loads_no_slow_library():
     code = (
         "import sys; from acme_manager.admin_cli.main import main; main(['certificate', 'list']); print(*sys.modules)"

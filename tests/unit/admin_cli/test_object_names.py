@@ -89,6 +89,7 @@ async def test_only_a_terminal_omits_the_column_of_a_chosen_owner(monkeypatch):
         assert "OWNER" not in await cli.text("certificate list", SHOP)
 
 
+@pytest.mark.exhaustive
 async def test_unclear_owner_changes_nothing():
     async with open_cli() as cli:
         await cli.run("token create second/ci --scope read")

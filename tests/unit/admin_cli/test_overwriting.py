@@ -82,6 +82,7 @@ def test_writer_recognizes_secret(name):
     assert Path("file").read_bytes() == SECRETS[name]
 
 
+@pytest.mark.exhaustive
 async def test_every_output_option_keeps_a_private_key(monkeypatch):
     Path("acme.yml").write_text(FILE)
     Path("site.key").write_bytes(KEY_PEM)
@@ -134,6 +135,7 @@ async def test_download_backs_up_only_the_key_of_another_certificate():
         assert read_backups() == old_files
 
 
+@pytest.mark.exhaustive
 async def test_export_backs_up_the_file_of_another_owner():
     Path("teams").mkdir()
     async with open_site() as site:

@@ -185,6 +185,7 @@ async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion
     assert not (host.certificates / "renamed.crt").exists()
 
 
+@pytest.mark.exhaustive
 async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -216,6 +217,7 @@ async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_pla
     assert step.reason.startswith("up to date, but the certificate lacks new.example.com: ")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("edit", [{}, {"san": "new.example.com"}])
 async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_import(
     host: Host, edit: dict[str, str]
@@ -234,6 +236,7 @@ async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_im
     assert (await host.run()).exit_code == OK
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("new_name", ["a", "z"])
 async def test_old_and_new_files_of_a_certificate_renamed_without_uid_are_reported_once(
     host: Host, monkeypatch: pytest.MonkeyPatch, new_name: str

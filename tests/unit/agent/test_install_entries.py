@@ -56,6 +56,7 @@ async def test_agent_has_both_kinds_and_removes_only_the_files_of_an_install_ent
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("reference", "away"), [("ca/www.example.com", False), ("ca/www.example.com", True), ("www.example.com", False)]
 )
@@ -74,6 +75,7 @@ async def test_request_that_becomes_an_install_entry_is_never_deleted(host: Host
     assert key in [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("entries", "pull_only"), [([INSTALL], False), ([REQUEST], True), ([], True)])
 async def test_files_follow_the_uid(host: Host, entries: list[dict[str, str]], pull_only: bool) -> None:
     await issue(host)
@@ -97,6 +99,7 @@ async def test_empty_folder_finds_a_renamed_certificate_by_its_grant(host: Host)
     assert host.text("shared.crt") == pem
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("on_server", [False, True])
 async def test_entry_decides_about_the_chain(host: Host, on_server: bool) -> None:
     await issue(host, bundle=on_server)
@@ -119,6 +122,7 @@ async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, 
     assert host.text("shared.crt").count("BEGIN") == 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("entries", [[], [REQUEST], [REQUEST | {"bundle": False}], [INSTALL]])
 async def test_host_that_asks_for_no_bundle_has_the_chain_file(host: Host, entries: list[dict[str, Any]]) -> None:
     pem = await issue(host, bundle=True)
@@ -214,6 +218,7 @@ def test_invalid_install_entry_is_refused(host: Host, entries: list[dict[str, An
         host.runner().load_config()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("domain", "exit_code"), [("*.example.org", OK), ("*.example.net", INCOMPLETE)])
 async def test_move_to_a_covering_certificate_is_no_error(
     host: Host, monkeypatch: pytest.MonkeyPatch, domain: str, exit_code: int
@@ -252,6 +257,7 @@ async def test_both_ids_during_a_rename_get_one_set_of_files(host: Host, entries
         assert len(list(host.certificates.glob("*.key"))) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("reference", "fields"),
     [("shared", {}), ("ca/www.example.com", {"name": ""}), ("shared", {"name": "renamed", "granted_as": "shared"})],

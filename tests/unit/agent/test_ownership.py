@@ -32,6 +32,7 @@ async def remove_from_configuration(host: Host, **common: Any) -> None:
     assert (await host.run()).exit_code == OK
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_host_that_created_it(host: Host) -> None:
     sharing = another(host)
     for agent_host in (host, sharing, sharing):
@@ -84,6 +85,7 @@ async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: H
     assert list(host.server.stored) == [STAYING]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("others", "reason"),
     [

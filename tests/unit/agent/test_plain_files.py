@@ -48,6 +48,7 @@ async def actions(host: Host) -> set[str]:
     return {str(result.step.action) for result in outcome.step_results}
 
 
+@pytest.mark.exhaustive
 async def test_renewal_rewrites_the_files_in_place(host: Host) -> None:
     host.configure(WWW, certificate_plain_files=True)
     await host.run()
@@ -61,6 +62,7 @@ async def test_renewal_rewrites_the_files_in_place(host: Host) -> None:
     assert await actions(host) == {"keep"}
 
 
+@pytest.mark.exhaustive
 async def test_links_become_plain_files_and_plain_files_links(host: Host) -> None:
     move_in(host)
     assert await actions(host) == {"keep"}
@@ -123,6 +125,7 @@ def no_links(target: object, link: object, *_: object) -> None:
     raise OSError(errno.EPERM, "Operation not permitted", target, None, link)
 
 
+@pytest.mark.exhaustive
 async def test_plain_files_need_no_links(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "symlink", no_links)
     host.configure({**WWW, "rollback": True}, certificate_plain_files=True)

@@ -83,6 +83,7 @@ async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(h
     assert host.server.calls == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("days", "forced"), [(0, True), (85, False)])
 async def test_lost_name_is_kept_until_a_reload_or_shortly_before_expiry(
     host: Host, days: int, *, forced: bool
@@ -133,6 +134,7 @@ async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> N
     assert read_installed_pair(host)[0] == old.cert
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trigger", ["fetch", "labels", "names", "unknown certificate", "lost key"])
 async def test_server_in_the_past_causes_no_expired_files_and_no_repeated_orders(host: Host, trigger: str) -> None:
     host.configure(WWW)
@@ -178,6 +180,7 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_time(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
@@ -201,6 +204,7 @@ async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
 
 
+@pytest.mark.exhaustive
 async def test_file_restored_from_a_backup_is_rewritten(host: Host) -> None:
     host.configure({**WWW, "formats": ["fullchain", "combined", "der", "pkcs12", "jks"], "format_password": "secret"})
     await host.run()

@@ -207,6 +207,7 @@ async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(hos
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
 
 
+@pytest.mark.exhaustive
 async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_again(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -301,6 +302,7 @@ async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) ->
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run(host: Host) -> None:
     tried = host.folder / "tried"
     host.configure({**WWW, "rollback": True})
@@ -376,6 +378,7 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     read_installed_pair(host)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("rebuilt", [False, True])
 async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: bool) -> None:
     host.configure(WWW)
@@ -429,6 +432,7 @@ async def test_file_name_collisions_are_reported_in_pull_mode(host: Host) -> Non
     assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.stored["shop.cer"].cert
 
 
+@pytest.mark.exhaustive
 async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
@@ -560,6 +564,7 @@ async def test_files_created_by_root_belong_to_the_unprivileged_agent(host: Host
     assert {(status.st_uid, status.st_gid) for status in stats} == {(4711, 4712)}
 
 
+@pytest.mark.exhaustive
 async def test_metrics_of_unconfigured_certificates_are_removed(host: Host) -> None:
     nas = {"name": "nas", "program": "/bin/false", "checksum": "0" * 64}
     host.configure(WWW, OTHER)
@@ -672,6 +677,7 @@ async def test_imported_certificate_follows_the_config_until_it_is_ordered(host:
     assert host.server.calls == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_another_file_extension_renames_the_files_and_costs_no_order(host: Host, plain: bool) -> None:
     host.configure(WWW, certificate_plain_files=plain)

@@ -48,6 +48,7 @@ def run_host(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     return run_on
 
 
+@pytest.mark.exhaustive
 async def test_each_host_reloads_once_after_another_host_changed_the_files(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +74,7 @@ async def test_each_host_reloads_once_after_another_host_changed_the_files(
     ]
 
 
+@pytest.mark.exhaustive
 async def test_failed_command_is_retried_only_on_its_host(host: Host, run_host: Callable[..., Any]) -> None:
     await run_host("a")
     await run_host("b")
@@ -87,6 +89,7 @@ async def test_renamed_host_resumes_pending_commands(host: Host, run_host: Calla
     assert [await run_host("container2"), await run_host("container3")] == [(OK, "container2"), (OK, "")]
 
 
+@pytest.mark.exhaustive
 async def test_services_reload_after_another_host_rolls_back(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +109,7 @@ async def test_services_reload_after_another_host_rolls_back(
     assert [await run_host("a"), await run_host("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [False, True], ids=["after it", "when both install"])
 async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool

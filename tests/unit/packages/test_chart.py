@@ -132,6 +132,7 @@ def load_mounted_config(objects, folder):
     return load_config(folder / "config.yml", {}, strict=True)
 
 
+@pytest.mark.exhaustive
 def test_chart_passes_the_linter() -> None:
     result = run_helm("lint", VALUES["everything"], "--strict")
     assert result.returncode == 0, result.stdout
@@ -152,6 +153,7 @@ def test_objects_match_the_kubernetes_schemas() -> None:
             kubernetes_validate.validate(item, OLDEST_KUBERNETES, strict=True)
 
 
+@pytest.mark.exhaustive
 def test_server_accepts_the_configuration_for_embedded_storage(tmp_path) -> None:
     config = load_mounted_config(render(VALUES["everything"]), tmp_path)
     assert set(config.issuers) == {"public", "private-server", "private-client"}
@@ -242,12 +244,14 @@ def test_only_hook_jobs_get_the_resources_for_jobs() -> None:
             assert limit == ("256Mi" if "helm.sh/hook" in item["metadata"].get("annotations", {}) else "1Gi"), name
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("service_type", "node_port"), [("NodePort", 30080), ("ClusterIP", None)])
 def test_node_ports_apply_only_to_services_that_have_node_ports(service_type, node_port) -> None:
     service = render(f"service: {{type: {service_type}, nodePorts: {{http01: 30080}}}}")["Service", "pki-acme-manager"]
     assert [port.get("nodePort") for port in service["spec"]["ports"]] == [None, node_port]
 
 
+@pytest.mark.exhaustive
 def test_scaling_leaves_the_pod_template_unchanged() -> None:
     name = ("StatefulSet", "pki-acme-manager")
     three = render(VALUES["everything"])[name]["spec"]
@@ -276,6 +280,7 @@ def test_restore_fills_the_first_volume_while_no_node_runs() -> None:
     assert claim["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
 
 
+@pytest.mark.exhaustive
 def test_storage_marker_outlives_the_release_and_allows_an_empty_start_without_a_rollout() -> None:
     objects = render(VALUES["everything"])
     name = "pki-acme-manager-storage"
@@ -365,6 +370,7 @@ def render_upgrade(tmp_path):
     return run_upgrade
 
 
+@pytest.mark.exhaustive
 def test_preflight_without_a_role_gets_the_objects_from_helm(render_upgrade) -> None:
     objects = parse_objects(render_upgrade("rbac: {create: false}").stdout)
     assert not {kind for kind, _ in objects} & {"Role", "ReplicaSet"}
@@ -444,6 +450,7 @@ def test_network_objects_fit_argo_cd_ingress_nginx_and_openshift() -> None:
     assert any({"port": 5353, "protocol": "UDP"} in rule.get("ports", ()) for rule in egress)
 
 
+@pytest.mark.exhaustive
 def test_dash_means_no_storage_class_and_spread_constraints_select_the_nodes_by_default() -> None:
     constraint = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}
     own_constraints = [constraint | {"labelSelector": selector} for selector in ({}, {"matchLabels": {"team": "pki"}})]

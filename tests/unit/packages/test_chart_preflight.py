@@ -86,11 +86,13 @@ def test_harmful_upgrade_is_rejected_even_while_a_pod_is_down(values, error):
     assert error in check(values, install(ready=2))
 
 
+@pytest.mark.exhaustive
 def test_nodes_keep_their_data_in_vault():
     assert "secretEngine" in check(VAULT.replace("pki", "pki, secretEngine: other"), install(VAULT))
     assert "needs empty storage" in check(VAULT + RESTORE, install(VAULT))
 
 
+@pytest.mark.exhaustive
 def test_storage_secret_must_match_the_marker_of_the_nodes():
     for secrets in ([], [b"x"], [bytes(32)]):
         assert "can't decrypt" in check("", install(), secrets)
@@ -107,6 +109,7 @@ def test_stopped_cluster_starts_only_with_its_quorum():
     assert not check("replicaCount: 1", {**install(ready=1), "markers": {VOTERS_KEY: PODS[0]}})
 
 
+@pytest.mark.exhaustive
 def test_image_must_read_the_format_of_the_current_cluster():
     def check_image(marker, old_values="", values="image: {tag: older}"):
         installed = install(old_values)
@@ -121,6 +124,7 @@ def test_image_must_read_the_format_of_the_current_cluster():
     assert not check_image(f"cluster:{newer}", values="")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("message", "fits"),
     [
@@ -149,6 +153,7 @@ def describe_newer_format():
     return str(raised.value)
 
 
+@pytest.mark.exhaustive
 def test_installations_migrations_and_repairs_are_accepted():
     assert not check("", render_plan("")["lookedUpObjects"], [])
     assert not check("persistence: {size: 2048Mi}", install())
@@ -157,6 +162,7 @@ def test_installations_migrations_and_repairs_are_accepted():
     assert not check("", {**install(), "config": "{"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("containers", "event", "error"),
     [

@@ -51,6 +51,7 @@ def write_archive(path: Path, binary: bytes, binary_name: str = "bao") -> tuple[
     return str(path), hashlib.sha256(path.read_bytes()).hexdigest()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", GO_PROGRAMS, ids=lambda program: program.name)
 def test_sbom_and_notice_list_the_modules_of_the_locked_binary(program: GoProgram, tmp_path: Path) -> None:
     go_sbom.write_sbom_and_notice(program, program.find_binary(SITE), go_sbom.describe_wheel(program, SITE), tmp_path)

@@ -41,6 +41,7 @@ def wants_alias(outcome: Outcome, target: str) -> bool:
     return (outcome.code, outcome.cause) == (1, "zone") and f"{NAME} CNAME {target}." in outcome.error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "spelled", [{}, {"fulldomain": "FullDomain", "subdomain": "SubDomain", "password": "Password"}]
 )
@@ -64,6 +65,7 @@ async def test_new_domain_registers_an_account_and_prints_the_cname_record(serve
     assert len(server.api.accounts) == 1
 
 
+@pytest.mark.exhaustive
 async def test_domains_that_register_at_once_all_stay_in_the_file(server: Server) -> None:
     domains = [f"h{number}.example.test" for number in range(5)]
     await map_concurrently(
@@ -120,6 +122,7 @@ async def test_invalid_accounts_file_is_left_unchanged(server: Server, content: 
     assert server.file.read_text() == content
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["accounts.json", "/nowhere/accounts.json"])
 async def test_unwritable_accounts_file_fails_before_registration(server: Server, path: str) -> None:
     outcome = await run("acmedns", "present", NAME, VALUE, env=server.env(ACME_DNS_STORAGE_PATH=path))

@@ -44,6 +44,7 @@ async def test_a_token_in_curly_quotes_works(server: Server) -> None:
     assert server.txt_values != []
 
 
+@pytest.mark.exhaustive
 async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env(CLOUDFLARE_TTL="300"))
     await good("cloudflare", "present", NAME, "w" * 43, "example.test.", env=server.env())
@@ -65,6 +66,7 @@ async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(serve
         assert server.dns.records == {}
 
 
+@pytest.mark.exhaustive
 async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         for _ in range(2):
@@ -99,6 +101,7 @@ async def test_invalid_zone_hint_does_not_affect_other_names(server: Server) -> 
     assert sorted(server.dns.records) == ["_acme-challenge.other.test", NAME.rstrip(".")]
 
 
+@pytest.mark.exhaustive
 async def test_requests_are_spread_when_little_of_the_quota_is_left(server: Server) -> None:
     env = server.env()
     server.api.left = 1000
@@ -126,6 +129,7 @@ async def test_nothing_is_cached_without_a_private_folder(server: Server) -> Non
     assert [path.name for path in server.memory.iterdir()] == [f"acme-manager-cloudflare-{os.getuid()}"]
 
 
+@pytest.mark.exhaustive
 async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     values = [letter * 43 for letter in "abcde"]
     for value in values:
@@ -195,6 +199,7 @@ async def test_token_without_write_permission_is_reported(server: Server) -> Non
     assert "Authentication error (10000); check that the token is active" in outcome.error
 
 
+@pytest.mark.exhaustive
 async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     body = b'{"success": false, "errors": [{"code": 971, "message": "Please wait."}]}'
     server.at.plan(Answer(429, ((b"Retry-After", b"42"),), body))

@@ -47,6 +47,7 @@ async def test_bare_program_name_is_searched_in_path(script: Path) -> None:
     assert (await run("exec", "present", NAME, VALUE, env=env)).code == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("env", "words"),
     [

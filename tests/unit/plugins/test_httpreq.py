@@ -53,6 +53,7 @@ async def test_non_ascii_password_works(server: Server) -> None:
     await good("httpreq", "present", NAME, VALUE, env=server.env())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("status", "cause"), [(401, "credentials"), (400, "input"), (500, "unavailable")])
 async def test_rejection_is_reported_with_only_its_status(server: Server, status: int, cause: str) -> None:
     server.at.plan(Answer(status, (), b"<html>long story</html>"))

@@ -56,6 +56,7 @@ def test_cleanup_at_godaddy_writes_only_the_challenge_name(monkeypatch, records,
     assert list_writes(monkeypatch, "cleanup", {"LEXICON_PROVIDER": "godaddy"}, records) == writes
 
 
+@pytest.mark.exhaustive
 def test_ttl_is_sent_as_a_number(monkeypatch):
     variables = {
         "LEXICON_PROVIDER": "gandi",

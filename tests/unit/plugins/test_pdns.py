@@ -103,6 +103,7 @@ async def test_existing_values_are_preserved(server: Server) -> None:
     assert server.api.ttl == 60
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("version", "is_preserved"),
     [("4.9.11", False), ("4.9.12", True), ("5.0.1", False), ("5.0.2", True), ("5.1.0-rc1", True)],
@@ -237,6 +238,7 @@ async def test_server_certificate_must_be_trusted(server: Server, tmp_path: Path
         await good("pdns", "present", NAME, "ours", env=env)
 
 
+@pytest.mark.exhaustive
 async def test_lexicon_trusts_the_same_cas(server: Server, tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(tls.authority().cert_pem.bytes())
     async with faulty_server(server.api.answer, secure=True) as secure:
@@ -263,6 +265,7 @@ async def test_variables_may_be_files(server: Server, tmp_path: Path) -> None:
     await good("pdns", "present", NAME, "ours", env=env)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("variable", "value"),
     [
@@ -286,6 +289,7 @@ async def test_a_variable_that_is_wrong_is_named(variable: str, value: str) -> N
     assert outcome.error.startswith(variable)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "arguments", [("",), ("present",), ("present", NAME), ("describe", "me"), ("remove", NAME, "x")]
 )

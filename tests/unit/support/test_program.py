@@ -88,6 +88,7 @@ async def test_a_program_that_runs_is_not_started_twice_and_one_that_does_not_ge
     assert program.returncode == -signal.SIGKILL
 
 
+@pytest.mark.exhaustive
 async def test_program_dies_with_its_parent(tmp_path: Path) -> None:
     body = """if True:
         import os, pathlib

@@ -18,6 +18,7 @@ from tests.unit.server.api.socket_server import open_server
 REQUEST = "certificate request default/nas.example.com b.example.com --issuer test"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_manual", [True, False])
 async def test_removed_name_is_an_outage_only_for_scripts(monkeypatch, is_manual):
     for module in ("client", "commands.certificates.download"):

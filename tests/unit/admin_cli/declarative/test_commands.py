@@ -88,6 +88,7 @@ async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypa
         assert (await second.run("export")).stdout == exported
 
 
+@pytest.mark.exhaustive
 async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherwise():
     clock = MovableClock()
     async with open_site(clock=clock) as site:

@@ -20,6 +20,7 @@ def format_file(*certificates, **limits):
     return json.dumps({"version": 1, "teams": teams, "certificates": certificates})
 
 
+@pytest.mark.exhaustive
 async def test_team_at_its_quota_swaps_a_certificate():
     async with open_site() as site:
         await site.apply(format_file(declare("kept"), declare("old"), declare("other", "shop")))
@@ -73,6 +74,7 @@ async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
             assert [endpoint.requested_name for endpoint in endpoints] == [address]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("domain", ["new.example", "old.example"])
 async def test_swap_that_needs_approval_deletes_nothing(domain):
     def format_swap(**settings):

@@ -52,6 +52,7 @@ async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
         assert len(api.harness.ca.revoked) == len(api.harness.ca.placed) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("failing_operation", ["put", "purge"])
 async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operation, monkeypatch):
     async def deny(key, *_arguments, **_options):

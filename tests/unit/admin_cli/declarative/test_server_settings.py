@@ -34,6 +34,7 @@ def secret_dir(tmp_path):
     return f"--secret-dir={tmp_path}"
 
 
+@pytest.mark.exhaustive
 async def test_one_file_creates_and_prunes_everything_in_dependency_order(secret_dir):
     async with open_site() as site:
         settings = site.services.settings

@@ -45,6 +45,7 @@ def test_a_configuration_is_checked_without_a_token(path: Path, capsys: pytest.C
     assert capsys.readouterr().out.startswith("common.cmd_enabled: must be true or false")
 
 
+@pytest.mark.exhaustive
 def test_config_check_starts_the_programs_of_destinations(
     path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

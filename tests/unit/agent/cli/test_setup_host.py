@@ -259,6 +259,7 @@ def fixture_without_verification(tmp_path: Path) -> None:
     places.config.write_text(yaml.safe_dump({"common": common}))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("without_verification")
 def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -415,6 +416,7 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     assert setup("-retry", "-yes")[0] == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "uid", "renamed_to", "expected"),
     [

@@ -56,6 +56,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     return setup
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("target", "flag", "exit_code", "message"),
     [
@@ -82,6 +83,7 @@ def test_refusal_changes_nothing(setup: Setup, tmp_path: Path, target, flag, exi
     assert message in output
 
 
+@pytest.mark.exhaustive
 def test_retry_corrects_an_answer_and_undo_removes_only_the_last_target(setup: Setup, tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
     assert setup("-target=mail", "-reload-command=false")[0] == 3

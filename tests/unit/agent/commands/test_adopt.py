@@ -109,6 +109,7 @@ def exported(folder: Path) -> str:
     return "example.json"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [certbot, lego, acme_sh, traefik, exported])
 def test_certificates_of_other_acme_clients_are_found(tmp_path: Path, program: Callable[[Path], str]) -> None:
     source = program(tmp_path)

@@ -42,6 +42,7 @@ def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch, port: i
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
 
 
+@pytest.mark.exhaustive
 async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_table(host: Host, monkeypatch, capsys):
     host.configure(WWW, OTHER)
     await host.run()
@@ -127,6 +128,7 @@ async def test_host_that_only_installs_is_not_advised_to_run_renew(host: Host, m
         assert "acme-manager-client renew" not in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", ["damaged", "wrong key"])
 async def test_unusable_key_has_exit_code_4_until_the_repair(host: Host, capsys, damage: str):
     host.configure(WWW, OTHER)

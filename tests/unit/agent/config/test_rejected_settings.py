@@ -242,6 +242,7 @@ async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     assert host.counted("client_config_objections") == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("configured", "reason"),
     [

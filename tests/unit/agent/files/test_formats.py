@@ -50,6 +50,7 @@ def test_der_is_the_leaf() -> None:
     assert made(CertificateFileFormat.DER, pem_parts) == leaf.public_bytes(Encoding.DER)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("password", ["secret", ""])
 @pytest.mark.parametrize("kind", [KeyType.EC256, KeyType.RSA2048])
 def test_pkcs12_holds_key_and_chain(kind: KeyType, password: str) -> None:
@@ -62,6 +63,7 @@ def test_pkcs12_holds_key_and_chain(kind: KeyType, password: str) -> None:
     assert [more.certificate.subject.rfc4514_string() for more in keystore.additional_certs] == ["CN=ca"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("kind", "password"), [(KeyType.EC256, "secret"), (KeyType.RSA2048, "")])
 def test_a_java_keystore_holds_key_and_chain(kind: KeyType, password: str) -> None:
     pem_parts = parts(kind)

@@ -114,6 +114,7 @@ async def test_new_file_inherits_the_group_of_a_setgid_folder(host: Host) -> Non
     assert {permissions.gid for permissions in rights(host).values()} == {GUEST}
 
 
+@pytest.mark.exhaustive
 async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host) -> None:
     move_in(host)
     before = changed_at(host.certificates)
@@ -183,6 +184,7 @@ async def test_services_keep_read_access_when_the_agent_is_not_root(
             assert not can_read(path)
 
 
+@pytest.mark.exhaustive
 @as_root
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize("plain", [False, True])

@@ -222,6 +222,7 @@ async def test_new_version_stays_if_the_command_also_fails_with_the_previous_ver
     assert host.counted("local_certificate_rollbacks_total") == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("clock_fault", ["no clock", "the host's clock"])
 async def test_no_rollback_to_a_certificate_that_expires_before_the_next_attempt(host: Host, clock_fault: str) -> None:
     rolling = {**WWW, "rollback": True}
@@ -293,6 +294,7 @@ async def test_no_rollback_to_a_revoked_certificate(host: Host, revocation_known
     assert host.text(f"{NAME}.crt") == new
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["revoked", "expires"])
 async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Host, reason: str) -> None:
     rolling = {**WWW, "rollback": True}

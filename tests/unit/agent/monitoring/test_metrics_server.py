@@ -97,6 +97,7 @@ async def test_silent_client_times_out() -> None:
         assert await sent(port, b"GET /met") == b""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("tls", [False, True])
 async def test_idle_connections_are_evicted_for_new_connections(tmp_path: Path, tls: bool) -> None:
     files = server_files(tmp_path)

@@ -44,6 +44,7 @@ def failures(host: Host, task: str, reason: str) -> float:
     return host.counted("client_optional_failures_total", task=task, reason=reason)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("target", "replacement", "entry", "reason"),
     [

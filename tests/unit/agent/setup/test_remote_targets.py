@@ -24,6 +24,7 @@ SECRET = "top-Secret-1"
 ANSWERS = {"address": "2001:db8::1", "url": "https://nas.example.test", "command": "echo 'a: #b' \"$HOME\""}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("target", load_targets(TargetGroup.REMOTE), ids=lambda target: target.id)
 def test_answers_become_a_valid_destination_without_secrets(target: Target, tmp_path: Path) -> None:
     file = tmp_path / "secret"

@@ -58,6 +58,7 @@ def test_writable_path_is_refused_until_the_advice_is_followed(
     require_writable_only_by_root("nginx", [tmp_path / checked])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("module", CONFIGURATIONS)
 @pytest.mark.parametrize("writable", ["program", "httpd.conf", "sites", "sites/site", "module"])
 def test_neither_setup_nor_undo_runs_a_web_server_that_another_user_controls(tmp_path, monkeypatch, module, writable):

@@ -147,6 +147,7 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
     assert "has options" in plan(caddy, ["www.example.com"], files).left_out["www.example.com"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("control_program", ["apachectl", "httpd"])
 def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, control_program: str

@@ -132,6 +132,7 @@ async def test_full_disk_error_names_the_file_and_sets_the_exit_code(
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_in_a_folder_of_the_first_release_can_be_deleted(host: Host) -> None:
     move_in(host)
     assert (await host.run()).exit_code == OK

@@ -110,6 +110,7 @@ async def test_crl_of_an_issuer_that_is_no_longer_configured_is_updated_and_watc
     assert (await host.run()).exit_code == OK
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", ["empty", "text", "truncated", "garbled"])
 async def test_unusable_files_are_never_installed(host, ca, damage):
     def damaged(pem):
@@ -192,6 +193,7 @@ async def test_expired_revocations_are_dropped_without_uploading_the_crl(host, c
     restore.assert_not_awaited()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("answer", [ServerUnavailable("sealed"), ServerRejectedRequest("denied", 403), frozenset()])
 async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are_updated(host, ca, monkeypatch, answer):
     other_ca = CrlCa()

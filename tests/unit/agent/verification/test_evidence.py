@@ -98,6 +98,7 @@ def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return machine
 
 
+@pytest.mark.exhaustive
 async def test_failure_with_a_pending_command_retry_gives_its_advice_once(machine: Machine) -> None:
     await machine.start_services(cmd_enabled=True, post_cmd_run="true")
     await machine.renew_and_reload_web()
@@ -106,6 +107,7 @@ async def test_failure_with_a_pending_command_retry_gives_its_advice_once(machin
     assert problem.count("check the service's log") == 1
 
 
+@pytest.mark.exhaustive
 async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine: Machine, monkeypatch) -> None:
     await machine.start_services()
     await machine.renew_and_reload_web()
@@ -122,6 +124,7 @@ async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine:
     assert await machine.verify() == "deployed"
 
 
+@pytest.mark.exhaustive
 async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(machine: Machine) -> None:
     await machine.start_services()
     await machine.renew_and_reload_web()
@@ -133,6 +136,7 @@ async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(
     assert await machine.verify() == "deployed"
 
 
+@pytest.mark.exhaustive
 async def test_stopped_web_server_is_a_failure_but_a_moved_site_is_not(machine: Machine) -> None:
     machine.web_program = "nginx"
     await machine.start_services()
@@ -177,6 +181,7 @@ async def test_web_server_that_stays_down_wakes_the_agent_once(machine: Machine)
     assert not await is_woken_by_next_poll(runner, seconds_later=600)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("answers", [True, False])
 async def test_start_of_a_web_server_wakes_the_agent_once(machine: Machine, answers: bool) -> None:
     runner = await stop_nginx(machine)
@@ -242,6 +247,7 @@ async def test_check_sends_the_proxy_header_that_a_local_site_expects(machine: M
     assert await machine.verify() == "deployed"
 
 
+@pytest.mark.exhaustive
 async def test_revocation_needs_every_known_service_to_serve_the_new_certificate(machine: Machine) -> None:
     await machine.start_services(revoke_on_update=True)
     outdated = machine.installed
@@ -322,6 +328,7 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
     assert await machine.verify() == "deployed"
 
 
+@pytest.mark.exhaustive
 async def test_hook_without_effect_is_repeated_until_the_site_serves_the_certificate(
     machine: Machine, tmp_path
 ) -> None:
@@ -351,6 +358,7 @@ async def test_report_and_tlsa_record_have_the_port_of_a_verified_site(machine: 
     assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:8443"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_check", [False, True])
 async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answer(machine: Machine, with_check):
     await machine.start_services()

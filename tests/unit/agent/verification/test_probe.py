@@ -66,6 +66,7 @@ async def run_probe(at: ProbeTarget, protocol: str, expected: str, name: str = "
     return await verify_served_certificate(check, expected, name=name, retry_timeout=0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("protocol", SCRIPTS)
 async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: str) -> None:
     server_leaf, other = leaf(), leaf()
@@ -79,6 +80,7 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
         assert refused.serial == served.serial
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("protocol", "script", "reason"),
     [
@@ -139,6 +141,7 @@ async def test_probe_of_an_uncooperative_server_is_inconclusive(
     assert reason in served.message
 
 
+@pytest.mark.exhaustive
 async def test_database_probe_does_not_count_as_an_aborted_connection() -> None:
     user = b"acme-manager-check\0\0caching_sha2_password\0"
     login = [(user, mysql(3, b"\xfesha256_password\0")), (mysql(4, b""), mysql(5, b"\xff\x15\x04denied"))]
@@ -227,6 +230,7 @@ class Names(trio.abc.HostnameResolver):
         raise NotImplementedError
 
 
+@pytest.mark.exhaustive
 async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
     server_leaf, tomorrow = leaf(), SystemClock().now() + timedelta(days=1)
     theirs = {"2": leaf(), "3": leaf("*.test"), "5": leaf(ends=tomorrow), "6": leaf("shop.test")}

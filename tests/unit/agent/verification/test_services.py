@@ -71,6 +71,7 @@ async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypa
     assert ((await host.run()).exit_code, metric()) == (OK, 1)
 
 
+@pytest.mark.exhaustive
 async def test_missing_chain_is_reported_until_the_service_sends_it(host: Host) -> None:
     results = []
     for bundle in (False, True):
@@ -108,6 +109,7 @@ async def test_agent_without_certificates_reports_discoveries_until_disabled(
     assert [discovered["program"] for discovered in host.server.discovery_report["found"]] == ["nginx"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("settings", "verifies", "discovers"),
     [

@@ -448,6 +448,7 @@ def test_an_installation_that_is_restricted_to_the_file_needs_an_issuer(file: Fi
     assert errors["issuer"].startswith("is empty: configure at least one CA")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "remedy"),
     [

@@ -26,6 +26,7 @@ def normalize(provider, fields):
     return normalize_dns_credentials(DnsCredentialsParams(provider=provider, zones=("a.test",), fields=fields), None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("provider", DNS_PROVIDER_FORMS)
 def test_form_requires_its_secrets_and_accepts_no_other_variable(provider):
     fields = DNS_PROVIDER_FORMS[provider].fields

@@ -94,6 +94,7 @@ def test_what_would_change_in_two_places_is_refused() -> None:
         set_yaml_value(shared, ("two", "a"), 2)
 
 
+@pytest.mark.exhaustive
 def test_every_key_of_the_example_can_be_changed() -> None:
     text = Path("config/examples/example.yml").read_text()
     for section in ("common", "issuer", "storage"):

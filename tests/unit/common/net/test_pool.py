@@ -126,6 +126,7 @@ async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> 
         assert "hush" not in "".join(traceback.format_exception(caught.value))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("response", "body"),
     [

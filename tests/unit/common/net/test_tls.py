@@ -87,6 +87,7 @@ def _agent(root: Path) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("python")
 @pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, get_shared_tls_context])
 def test_configured_root_without_key_identifiers_is_trusted(

@@ -173,6 +173,7 @@ while True:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "first"),
     [
@@ -200,6 +201,7 @@ async def test_unread_input_is_harmless(tmp_path: Path) -> None:
     assert done.returncode == 0
 
 
+@pytest.mark.exhaustive
 async def test_a_run_that_is_cancelled_at_any_moment_leaves_nothing(tmp_path: Path) -> None:
     program = script(tmp_path / "p", "(setsid sleep 100 &) ; sleep 0.01; echo done")
     took = 0.0
@@ -228,6 +230,7 @@ async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -
         gc.enable()
 
 
+@pytest.mark.exhaustive
 async def test_programs_run_concurrently(tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     program = script(tmp_path / "p", 'touch "$HERE/$$"; until set -- "$HERE"/*; [ $# = 20 ]; do sleep 0.1; done')

@@ -46,6 +46,7 @@ def outside_kubernetes(monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(5))
 async def test_only_a_flag_for_the_latest_cluster_allows_an_empty_start(tmp_path, seed):
     rng = random.Random(seed)
@@ -79,6 +80,7 @@ async def test_damaged_marker_still_counts_and_an_unwritable_folder_only_warns(t
     assert "-storage.start-empty=unknown" in await markers.explain_why_not_to_start_empty()
 
 
+@pytest.mark.exhaustive
 async def test_missing_permissions_stop_nothing_but_an_api_outage_delays_creation(tmp_path, monkeypatch):
     with kubernetes_api(tmp_path) as api:
         for name, value in api.environment.items():

@@ -9,6 +9,7 @@ from acme_manager.common.storage.vault import count_json_strings, pack_record, s
 ENTRY = {"at": 1, "actor": 'J\u00fcrgen \U0001f600 \\ "', "flags": [True, None, 1.5], "more": {"": []}}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("count", [0, 1, 30, 5000])
 def test_packed_record_round_trips_with_few_strings(count: int) -> None:
     record = {

@@ -33,6 +33,7 @@ async def probe(port: int, server_name: str = "") -> AddressProbeReport:
     return report
 
 
+@pytest.mark.exhaustive
 async def test_server_that_requires_a_name_is_read_after_following_the_advice() -> None:
     tls = context(trustme.CA().issue_cert(NAME))
     tls.sni_callback = lambda _connection, name, _context: (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -61,6 +62,7 @@ def test_slower_peer_clock_limits_passed_time() -> None:
     assert clock.certainly_passed_time() == before
 
 
+@pytest.mark.exhaustive
 @given(st.lists(st.tuples(st.floats(1, 30), st.integers(-400, 400)), max_size=8), st.floats(1, 22))
 def test_passed_time_is_never_in_future_if_clock_was_right_in_last_day(
     before: list[tuple[float, int]], wrong_for: float

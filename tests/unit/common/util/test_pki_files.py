@@ -170,6 +170,7 @@ def handshake(context):
     return x509.load_der_x509_certificate(peer_end.getpeercert(binary_form=True))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", CA_OPTIONS)
 def test_ca_options_read_every_format_and_explain_unusable_files(option, tmp_path):
     for name, write in CERTIFICATE_FORMATS.items():
@@ -227,6 +228,7 @@ def test_pasted_text_that_is_no_complete_csr_is_explained():
         parse_csr(normalize_pasted_csr(to_pem([LEAF])))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "content",
     [

@@ -160,6 +160,7 @@ STORED = StoredCertificate(
 )
 
 
+@pytest.mark.exhaustive
 def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
     archive = reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "ä"), "ä".encode())
     assert archive.key is not None
@@ -173,6 +174,7 @@ def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
     assert reader.load_pkcs12(build_pkcs12(PemBundle.from_stored_certificate(STORED), "web", ""), None).key is not None
 
 
+@pytest.mark.exhaustive
 def test_openssl_sees_aes_256_and_a_sha_256_mac_in_pkcs12(tmp_path: Path) -> None:
     (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret"))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]
@@ -181,6 +183,7 @@ def test_openssl_sees_aes_256_and_a_sha_256_mac_in_pkcs12(tmp_path: Path) -> Non
     assert output.count("PBES2, PBKDF2, AES-256-CBC") == 2
 
 
+@pytest.mark.exhaustive
 def test_legacy_pkcs12_uses_sha1_and_3des(tmp_path: Path) -> None:
     (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret", legacy=True))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]

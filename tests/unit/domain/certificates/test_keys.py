@@ -100,6 +100,7 @@ def test_unknown_key_type_error_lists_valid_types(text: str, hint: str) -> None:
     assert caught.value.where == "key_type"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key_type", list(KeyType))
 def test_generated_key_has_expected_size_and_round_trips_through_pem(key_type: KeyType) -> None:
     key = generate_private_key(key_type)
@@ -420,6 +421,7 @@ def test_rsa_key_is_validated_only_once() -> None:
     assert [call.kwargs["unsafe_skip_rsa_key_validation"] for call in load.call_args_list] == [False, True]
 
 
+@pytest.mark.exhaustive
 def test_damaged_copy_of_a_validated_rsa_key_is_always_rejected() -> None:
     numbers = read_private_key(key_to_pem(generate_private_key(KeyType.RSA2048))).private_numbers()
     damaged = rsa.RSAPrivateNumbers(

@@ -93,6 +93,7 @@ def test_unknown_target_gets_a_suggestion(typed: str, meant: str) -> None:
         require_target(typed)
 
 
+@pytest.mark.exhaustive
 async def test_further_acme_sh_device_needs_only_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     groups = {group: load_targets(group) for group in TargetGroup}
     groups[TargetGroup.REMOTE] += parse_targets(NEW_DEVICE, TargetGroup.REMOTE)

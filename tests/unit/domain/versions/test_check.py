@@ -98,6 +98,7 @@ FLAWED = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", FLAWED)
 def test_flaw_holds_a_candidate_only_while_the_current_version_is_better(case):
     fields, kind, expected = FLAWED[case]

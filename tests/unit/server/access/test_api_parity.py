@@ -26,6 +26,7 @@ def find_gaps(pages: set[str], operations: set[str], table: dict[str, list[str]]
     return gaps
 
 
+@pytest.mark.exhaustive
 async def test_every_page_and_form_has_an_api_route(tmp_path):
     async with open_scene(tmp_path) as scene:
         app = scene.acme_test_server.http.app

@@ -7,6 +7,7 @@ import csv
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
+import pytest
 import trio.testing
 from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
 
@@ -40,6 +41,7 @@ async def failing_ca(scene):
     await trio.testing.wait_all_tasks_blocked()
 
 
+@pytest.mark.exhaustive
 async def test_administrator_manages_any_certificate_without_getting_its_key(tmp_path):
     async with open_scene(tmp_path) as scene, audited(scene):
         admin = Caller(scene)
@@ -120,6 +122,7 @@ async def test_search_filters_sorts_and_pages(tmp_path):
         assert await Caller(scene, Principal.OTHER_TOKEN).get("/certificates?owner=shop") == []
 
 
+@pytest.mark.exhaustive
 async def test_details_and_downloads(tmp_path):
     async with open_scene(tmp_path, harness.given_renewal) as scene, audited(scene):
         admin = Caller(scene)
@@ -146,6 +149,7 @@ async def test_details_and_downloads(tmp_path):
         assert (download["object"], download["status"]) == (scene.certificate.key, 200)
 
 
+@pytest.mark.exhaustive
 async def test_alert_actions_resolve_the_alert(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)

@@ -53,6 +53,7 @@ async def try_every_download(api, owner, certificate):
     return statuses
 
 
+@pytest.mark.exhaustive
 async def test_menu_offers_the_key_or_names_the_setting():
     async with open_site() as (api, stored):
         browser = await administrator(api)
@@ -116,6 +117,7 @@ async def test_review_lists_each_deleted_certificate_of_one_id():
         assert await list_keys_of_ben(api) == ([], [stored.certificate.key] * 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("next_key", ["reused", "generated", "csr"])
 async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
     async with open_site() as (api, stored):
@@ -189,6 +191,7 @@ async def test_review_that_cannot_compare_keys_warns_and_lists_the_downloaded_ce
         assert "Not all keys were compared" in page.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["download", "read", "renewal"])
 async def test_key_that_a_token_has_obtained_stays_listed_after_the_token_is_narrowed(way):
     async with open_site() as (api, stored):

@@ -66,6 +66,7 @@ async def list_statuses(api):
     return {user["name"]: user["status"] for user in await call(api, "GET", "/users")}
 
 
+@pytest.mark.exhaustive
 async def test_colleague_is_added_promoted_and_removed_in_the_browser():
     async with open_api() as api, audited(api):
         admin = await administrator(api)
@@ -251,6 +252,7 @@ async def test_enrollment_does_not_outlast_a_removal(autojump_clock, is_enrolled
         assert (await call(api, "GET", "/access-review?api_key=eve"))["tokens"] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("moment", ["registration", "before approval", "approval", "hand-over"])
 async def test_new_acme_account_does_not_outlast_a_removal(autojump_clock, moment):
     async with open_acme_test_server(serve=False) as server:
@@ -406,6 +408,7 @@ async def test_invited_identity_is_no_second_person(requester):
             await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key=key, status=409)
 
 
+@pytest.mark.exhaustive
 async def test_restored_keys_and_links_stay_ended_after_the_review():
     async with open_api() as api:
         key = await accept(api, await invite(api, "anna"))
@@ -479,6 +482,7 @@ async def is_token_valid(api, bearer):
     return (await api.client.get("/api/v1/whoami", headers=bearer_headers(bearer))).status_code == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["browser", "command"])
 async def test_demotion_ends_or_hands_over_each_token(interface):
     async with open_api() as api, audited(api), serving(api.app) as server:
@@ -502,6 +506,7 @@ async def test_demotion_ends_or_hands_over_each_token(interface):
         assert [user["role"] for user in await call(api, "GET", "/users", key=key)] == ["viewer"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("failing_step", "data_format", "is_finished"),
     [

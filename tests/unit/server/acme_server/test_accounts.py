@@ -18,6 +18,7 @@ from tests.unit.server.acme_server.helpers import problem_type
 from tests.unit.server.services.harness import FixedClock, MovableClock
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "key",
     [
@@ -175,6 +176,7 @@ class Interrupted(MemoryStorage):
         return version
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("done", [False, True])
 @pytest.mark.parametrize("write", [1, 2])
 async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(write: int, done: bool) -> None:

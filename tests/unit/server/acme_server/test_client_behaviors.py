@@ -120,6 +120,7 @@ def test_temporary_error_has_no_final_type_even_for_an_unidentified_client(error
     assert not any(to_acme_problem(error).type in behavior.final_error_types for behavior in BEHAVIORS)
 
 
+@pytest.mark.exhaustive
 async def test_no_client_gives_up_after_a_short_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.server.acme_server.order_limits._MAX_OPEN_ORDERS_PER_ACCOUNT", 0)
     async with open_acme_test_server() as server:

@@ -52,6 +52,7 @@ def test_canonical_jwk_ignores_extra_members() -> None:
     assert canonicalize_jwk(EC) == canonicalize_jwk({**EC, "kid": "mine", "use": "sig", "d": "secret"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["RSA", "EC", "OKP"])
 def test_canonical_jwk_ignores_encoding_and_matches_public_key(kind: str) -> None:
     key: Any = {

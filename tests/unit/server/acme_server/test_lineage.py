@@ -30,6 +30,7 @@ async def window_ends(server: AcmeTestServer, chain: str) -> datetime:
     return datetime.fromisoformat((await response.get_json())["suggestedWindow"]["end"])
 
 
+@pytest.mark.exhaustive
 async def test_certificates_with_different_key_types_are_renewed_separately() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -47,6 +48,7 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
         assert await window_ends(server, new) > clock.at
 
 
+@pytest.mark.exhaustive
 async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -120,6 +122,7 @@ async def test_other_names_get_a_record_of_their_own_while_another_host_uses_the
         assert [(await window_ends(server, chain)).year for chain in (other_host, this_host, more)] == [2027] * 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["a dry run", "a lost answer"])
 async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -132,6 +135,7 @@ async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how:
         assert await window_ends(server, installed) <= clock.at
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("by", ["its owner", "an administrator", "its client"])
 async def test_renewal_info_is_due_after_revocation(by: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:

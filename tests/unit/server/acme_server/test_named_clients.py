@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import attrs
+import pytest
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.server.issuance.jws import AccountKey
 from tests.unit.server.acme_server.harness import csr_for, der, open_acme_test_server
 
 
+@pytest.mark.exhaustive
 async def test_proxmox_ve_orders_renews_and_revokes() -> None:
     async with open_acme_test_server() as server:
         key = AccountKey.from_private_key(generate_private_key(KeyType.RSA2048))

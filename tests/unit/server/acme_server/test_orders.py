@@ -158,6 +158,7 @@ async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
         assert (await client.certificate("www.example.com", csr=csr))[1] != first
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("identity", "days"), [("pki.goog", 30), ("letsencrypt.org", 0), ("unknown.test", 0)])
 async def test_requested_lifetime_is_used_if_ca_supports_it(identity: str, days: int) -> None:
     async with open_acme_test_server() as server:

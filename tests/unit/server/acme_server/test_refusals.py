@@ -318,6 +318,7 @@ async def test_new_account_requires_eab() -> None:
         assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changes", "status", "type"),
     [
@@ -351,6 +352,7 @@ async def test_replayed_request_is_rejected() -> None:
         assert problem_type((await client.send("/acme/new-order", body))[1]) == "badNonce"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("alg", ["none", "HS256", "RS256", 5, None])
 async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
     async with open_acme_test_server() as server:
@@ -368,6 +370,7 @@ async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
         )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "body",
     [

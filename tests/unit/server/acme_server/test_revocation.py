@@ -98,6 +98,7 @@ async def test_revoking_current_certificate_promotes_other_hosts_certificate() -
         assert await listed(server, headers) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_replaces", [False, True])
 async def test_replaced_certificate_is_not_promoted_after_revocation(with_replaces: bool) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -173,6 +174,7 @@ async def test_already_revoked_follows_the_ca() -> None:
         assert await revoke(client, by_owner) == (404, "malformed")  # no record of the certificate remains
 
 
+@pytest.mark.exhaustive
 async def test_revocation_covers_versions_beyond_storage_retention() -> None:
     async with open_acme_test_server() as server:
         headers = await bearer(server)
@@ -218,6 +220,7 @@ class Case:
     advice: str
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "case",
     [

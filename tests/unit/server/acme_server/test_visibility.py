@@ -42,6 +42,7 @@ async def test_certificate_records_its_acme_client(
             assert f"action={action} actor='ACME account {account} with Caddy/2.6.2'" in output
 
 
+@pytest.mark.exhaustive
 async def test_a_client_that_registers_again_at_each_start_has_one_certificate() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
@@ -86,6 +87,7 @@ async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
         assert len(server.harness.state.certificates) == 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("apart_by", ["address", "token"])
 async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str) -> None:
     clock = MovableClock()

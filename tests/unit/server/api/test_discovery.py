@@ -37,6 +37,7 @@ async def test_both_paths_change_the_same_discovered_certificates(first_path, se
         assert not await api.services.discovery.list_visible_certificates(ALL_CERTIFICATES)
 
 
+@pytest.mark.exhaustive
 async def test_openapi_marks_only_the_old_path_as_deprecated():
     async with open_api() as api:
         paths = (await (await api.client.get("/swagger/doc.json")).get_json())["paths"]

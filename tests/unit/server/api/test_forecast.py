@@ -193,6 +193,7 @@ async def test_host_offline_for_a_day_is_assumed_to_miss_renewal(api: Api, clock
     assert (result["until"], result["host"]) == (60, "web-1")
 
 
+@pytest.mark.exhaustive
 async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     end = format_go_time(NOW + 25 * DAY)
     client = api.token(expires=end)

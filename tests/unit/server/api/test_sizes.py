@@ -42,6 +42,7 @@ REQUEST_BODY = {"domain": "example.com", "issuer": "test"}
 MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("path", "field", "value"),
     [

@@ -43,6 +43,7 @@ async def answering(text: bytes) -> AsyncIterator[int]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["plain", "tls", "client-ca", "other-client-ca"])
 async def test_a_server_that_answers_is_healthy(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The name in the server's certificate is irrelevant, and the certificate need not be valid for client

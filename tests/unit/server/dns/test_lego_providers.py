@@ -144,6 +144,7 @@ def test_files_have_absolute_names_since_a_plugin_runs_elsewhere() -> None:
     assert variables == {"TRANSIP_PRIVATE_KEY_PATH": str(Path("key.pem").absolute())}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(
     (sys.platform, platform.machine()) != ("linux", "x86_64"), reason="reads machine code, which is another here"
 )

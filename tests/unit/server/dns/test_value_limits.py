@@ -168,6 +168,7 @@ async def test_orders_for_one_name_take_turns_too(autojump_clock: MockClock) -> 
     assert provider.values == []
 
 
+@pytest.mark.exhaustive
 async def test_many_orders_can_share_one_cname_target(autojump_clock: MockClock) -> None:
     provider = Bind(keeps=1000)
     factory = solvers(provider)

@@ -191,6 +191,7 @@ class _Died(Exception):
     pass
 
 
+@pytest.mark.exhaustive
 async def test_key_rotation_interrupted_at_any_step_leaves_a_working_account(
     autojump_clock: MockClock,
 ) -> None:

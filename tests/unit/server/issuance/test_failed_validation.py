@@ -42,6 +42,7 @@ class PendingOrderCa(FakeCa):
         return httpx.Response(200, json=document)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("timeout", [8, 20, 240])
 @pytest.mark.parametrize(
     ("authorization", "challenge"),

@@ -119,6 +119,7 @@ async def test_missing_intermediates_and_scts_are_logged_and_counted(autojump_cl
         assert all(part in sentence for part, sentence in zip(missing, logged, strict=True))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["/authz/1", "/challenge/1", "/order/1", "/finalize/1", "/certificate/1"])
 @pytest.mark.parametrize(
     "response",
@@ -162,6 +163,7 @@ async def test_an_order_is_not_given_up_because_a_replica_does_not_know_it(autoj
     assert len(ca.placed) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "refusal",
     [
@@ -194,6 +196,7 @@ async def test_a_ca_that_is_busy_when_asked_for_a_nonce_is_asked_again(autojump_
     assert 6 <= trio.current_time() - start < 7
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("takes", [8.0, 22.0, 7 * 3600.0])
 @pytest.mark.parametrize(
     "headers",
@@ -294,6 +297,7 @@ async def test_failure_reason_is_found_if_order_omits_failed_authorizations(
             await issue(issuer)
 
 
+@pytest.mark.exhaustive
 async def test_request_rate_adapts_to_ca_without_failing_orders(autojump_clock: MockClock) -> None:
     ca = FakeCa(quirks=CaQuirks(rate=7))
     async with open_test_issuer(ca, overall_request_limit=0) as issuer:

@@ -71,6 +71,7 @@ def test_apprise_decides_whether_an_allowed_url_is_usable(url: str, is_usable: b
     assert is_url_usable(url) is is_usable
 
 
+@pytest.mark.exhaustive
 def test_microsoft_365_sends_with_an_oauth_token(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = {}
 

@@ -268,6 +268,7 @@ def _hs256() -> FakeProvider:
     return FakeProvider(key=mac, alg="HS256", published=[P256])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fake", "message"),
     [

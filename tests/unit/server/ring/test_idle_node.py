@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock
 
+import pytest
 import trio
 
 from acme_manager.common.errors import StorageUnavailable
@@ -21,6 +22,7 @@ async def start_idle_node(harness: Harness) -> Running:
     return node
 
 
+@pytest.mark.exhaustive
 def test_unknown_server_on_the_same_storage_never_leads() -> None:
     async def scenario(harness: Harness) -> None:
         first = await start_idle_node(harness)

@@ -123,6 +123,7 @@ def test_isolated_leader_never_reports_itself_unreachable() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_node_cut_off_from_leader_knows_the_leader_name() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)
@@ -147,6 +148,7 @@ def test_node_cut_off_from_leader_knows_the_leader_name() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_no_takeover_from_leader_that_cannot_object() -> None:
     async def scenario(harness: Harness) -> None:
         await harness.cluster(2, max_readable_format=formats.LEADER_HEARTBEATS - 1)

@@ -187,6 +187,7 @@ async def test_storage_rollback_during_clock_error_is_not_shown_for_a_year() -> 
     assert rollbacks.recent_rollback() is None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ahead", [YEAR, -YEAR])
 async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
     ahead: timedelta, autojump_clock: MockClock

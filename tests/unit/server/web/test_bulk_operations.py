@@ -69,6 +69,7 @@ async def test_scenario_with_serial_numbers_shows_their_field() -> None:
         assert "open" not in (await admin.get("operation-new")).id("more-criteria").attributes
 
 
+@pytest.mark.exhaustive
 async def test_operation_starts_only_after_the_previewed_count_is_typed() -> None:
     async with open_admin_session("alice", "bob") as (api, admin):
         preview = await open_preview(
@@ -101,6 +102,7 @@ async def test_operation_can_be_paused_and_resumed() -> None:
         assert await read_operation_state(admin) == "running"
 
 
+@pytest.mark.exhaustive
 async def test_abort_needs_confirmation_and_is_final() -> None:
     async with open_admin_session("alice") as (_, admin):
         await start_operation(admin, await open_preview(admin, kind="renew", all="on"), 1)

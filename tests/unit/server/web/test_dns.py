@@ -73,6 +73,7 @@ def plugins(folder: Path) -> CommonConfig:
     return CommonConfig(plugins=(quiet, refusing))
 
 
+@pytest.mark.exhaustive
 async def test_admin_sees_variable_names_and_sources_but_no_values(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         configure(api)
@@ -163,6 +164,7 @@ async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Pa
         assert (run["action"], run["outcome"], run["at"][:10]) == ("hook", "3", NOW.date().isoformat())
 
 
+@pytest.mark.exhaustive
 async def test_owners_see_usable_providers_without_variables_paths_or_other_owners(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
         configure(api, ui=UiConfig(public_read=True))

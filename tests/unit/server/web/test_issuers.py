@@ -36,6 +36,7 @@ async def open_issuer_page(browser: Browser, name: str) -> Element:
     return (await browser.get(row.one("th").one("a")["href"])).root.one("main")
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(certificate("a.example", issuer="test"))
@@ -53,6 +54,7 @@ async def test_page_shows_status_and_features_of_each_issuer() -> None:
         assert (link["href"], link.text) == ("certificates?issuer=test", "1")
 
 
+@pytest.mark.exhaustive
 async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> None:
     async with open_api() as api:
         config, admin = settings_of(api).config, await administrator(api)

@@ -36,6 +36,7 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
 
 
+@pytest.mark.exhaustive
 def test_all_code_blocks_are_rendered_and_nothing_is_loaded_from_other_hosts(site):
     for page in site.rglob("*.html"):
         html = page.read_text()
@@ -51,6 +52,7 @@ def test_links_are_adapted_to_the_website():
     assert website.prepare_page("[b](docs/a/b.md)", "CHANGELOG.md", places) == "[b](a/b.md)"
 
 
+@pytest.mark.exhaustive
 async def test_help_opens_the_matching_page_without_a_login(site):
     async with open_api() as api:
         admin = await administrator(api)

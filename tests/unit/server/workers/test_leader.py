@@ -43,6 +43,7 @@ async def test_new_leader_continues_the_previous_cleanup_schedule(ago: timedelta
         assert cleaning.cleanup.initial_delay_seconds() == waits
 
 
+@pytest.mark.exhaustive
 async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliation_ends(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -19,6 +19,7 @@ def find_advised_command(output: str) -> str:
     return re.search(r": acme-manager (.+)", output)[1]
 
 
+@pytest.mark.exhaustive
 async def test_viewer_has_access_without_keys():
     async with open_cli() as cli:
         api = build_api(cli)
@@ -50,6 +51,7 @@ async def test_host_removal_names_the_token_that_stays():
         assert token_id not in await cli.text("token list")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("option", "answer", "is_kept"), [("", True, False), ("", False, True), ("--yes", True, True)])
 async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is_kept):
     for module in ("commands.host", "output"):
@@ -61,6 +63,7 @@ async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is
         assert (token_id in await cli.text("token list")) is is_kept
 
 
+@pytest.mark.exhaustive
 async def test_review_of_an_sso_name_points_to_the_api_key():
     async with open_cli() as cli:
         api = build_api(cli)

@@ -55,6 +55,7 @@ async def test_form_creates_an_expiring_view_token():
         assert (token.scope, token.duration) == ((Scope.VIEW,), "90d")
 
 
+@pytest.mark.exhaustive
 async def test_revocation_succeeds_if_the_first_use_is_recorded_during_the_question(monkeypatch):
     async with open_cli() as cli:
 

@@ -66,6 +66,7 @@ async def test_import_that_breaks_a_host_needs_allow_in_use_and_can_be_undone(tm
         assert restored["settings"]["serial"] == original["settings"]["serial"]
 
 
+@pytest.mark.exhaustive
 async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_path):
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_cli() as cli:

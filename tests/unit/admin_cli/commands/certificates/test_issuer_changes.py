@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from acme_manager.admin_cli.errors import ApiError
 from acme_manager.admin_cli.impact import fetch_impacts
 from acme_manager.domain.versions import check
@@ -11,6 +13,7 @@ from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F40
 from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 
 
+@pytest.mark.exhaustive
 async def test_automate_and_update_warn_about_the_new_issuer(tmp_path, monkeypatch):
     flaw = Flaw(FlawKind.OTHER_CA, Hold.UNTIL_DEADLINE, "Nobody trusts the CA")
     monkeypatch.setattr(check, "compare_cas", lambda source, target: [] if source == target else [flaw])

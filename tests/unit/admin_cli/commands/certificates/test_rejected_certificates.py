@@ -50,6 +50,7 @@ async def show(cli):
     return listed["health"]["level"], {deployment["host"]: deployment["status_label"] for deployment in deployments}
 
 
+@pytest.mark.exhaustive
 async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -70,6 +71,7 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
         assert "Revoked on host" in await cli.text("host show mx1")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_outdated", [False, True])
 async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate(monkeypatch, is_outdated):
     monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
@@ -137,6 +139,7 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         assert "serves the revoked certificate mx" in await cli.text("health")
 
 
+@pytest.mark.exhaustive
 async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
     monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
     async with open_cli() as cli:
@@ -150,6 +153,7 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
         assert "Revoked: mx. Not revoked, but outdated or not served: www." in await cli.text("status", expect=4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["revocation", "expiry"])
 async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affected(event):
     async with open_cli() as cli:

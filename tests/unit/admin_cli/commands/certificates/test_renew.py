@@ -44,6 +44,7 @@ async def test_script_needs_allow_in_use_to_drop_a_name():
         assert "Renewed" in await cli.text(f"{RENEW} --allow-in-use", SHOP)
 
 
+@pytest.mark.exhaustive
 async def test_advised_option_accepts_another_ca_and_reports_no_removed_names():
     async with open_cli() as cli:
         await cli.run(RENEW)

@@ -69,6 +69,7 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
             assert await order_server_certificate(site.api) == expected
 
 
+@pytest.mark.exhaustive
 async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
     get_provider = mock.AsyncMock(return_value=object())
     monkeypatch.setattr("acme_manager.server.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
@@ -164,6 +165,7 @@ async def test_removal_of_a_user_uses_plain_names():
         assert "default/" not in output
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_names_choose_between_acme_and_private_ca(interface):
     class ServerRoleEngine(RootOnlyEngine):
@@ -203,6 +205,7 @@ async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
         await site.run("certificate request unknown.example.org")
 
 
+@pytest.mark.exhaustive
 async def test_cli_checks_an_edit_like_a_request(monkeypatch):
     typo = f"certificate update {DOMAIN} --add-domain wwww.example.org"
     async with open_site() as site:
@@ -222,6 +225,7 @@ async def test_cli_checks_an_edit_like_a_request(monkeypatch):
         assert len(site.api.harness.ca.placed) == 3
 
 
+@pytest.mark.exhaustive
 async def test_edit_form_and_renewal_test_find_a_name_without_address():
     async with open_site() as site:
         await site.request("ui", DOMAIN)

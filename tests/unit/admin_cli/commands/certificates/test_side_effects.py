@@ -22,6 +22,7 @@ REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer t
 MX = CertificateId("shop", name="mx")
 
 
+@pytest.mark.exhaustive
 async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
     assert DEFAULT_KEY_TYPE.lower() == impact.DEFAULT_KEY_TYPE
     async with open_cli() as cli:
@@ -39,6 +40,7 @@ async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
             assert ("pinned key of shop/mx" in await cli.text(f"{command} --dry-run")) == is_replaced, command
 
 
+@pytest.mark.exhaustive
 async def test_revocation_previews_name_the_other_certificates_that_the_caller_may_see():
     async with open_cli() as cli:
         certificates = cli.scene.services.certificates.actions
@@ -68,6 +70,7 @@ async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_
         assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [deleted.cert]
 
 
+@pytest.mark.exhaustive
 async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_left_behind():
     async with open_cli() as cli:
         certificates = cli.scene.services.certificates.actions

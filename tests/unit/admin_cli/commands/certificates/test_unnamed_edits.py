@@ -104,6 +104,7 @@ async def test_primary_domain_and_issuer_change_in_one_step(interface):
         assert not site.find()
 
 
+@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_refused_update_undoes_the_rename(interface, monkeypatch):
     def refuse(*_, **__):
@@ -119,6 +120,7 @@ async def test_refused_update_undoes_the_rename(interface, monkeypatch):
         assert not site.find(NEW_DOMAIN)
 
 
+@pytest.mark.exhaustive
 async def test_rename_keeps_the_history():
     async with open_site() as site:
         first = site.find()
@@ -131,6 +133,7 @@ async def test_rename_keeps_the_history():
         assert "Version 0" not in page.text
 
 
+@pytest.mark.exhaustive
 async def test_name_follows_the_domain_back_only_after_a_question(monkeypatch):
     async with open_site() as site:
         await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}")
@@ -198,6 +201,7 @@ async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_p
         assert site.find("imported/shop.example.com").dns_challenge == "auto"
 
 
+@pytest.mark.exhaustive
 async def test_update_warns_if_the_original_issuer_only_selects_a_moved_certificate():
     async with open_site() as site:
         command = f"certificate update {DOMAIN} --issuer test --key-type ec384"

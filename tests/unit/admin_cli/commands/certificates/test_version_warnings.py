@@ -20,6 +20,7 @@ def install_faulty_ca(cli: Cli) -> FaultyCa:
     return ca
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["no chain", "missing name"])
 async def test_confirmed_flaw_is_shown_until_a_good_version_arrives(fault):
     async with open_cli() as cli:

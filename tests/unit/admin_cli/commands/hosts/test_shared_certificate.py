@@ -15,6 +15,7 @@ from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 REQUEST = "certificate request --owner web --issuer test"
 
 
+@pytest.mark.exhaustive
 async def test_only_new_certificates_get_the_chain_by_default(tmp_path):
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     (tmp_path / "web.yml").write_text(

@@ -54,6 +54,7 @@ async def test_no_enrollment_token_is_created_without_a_usable_command() -> None
         assert "No open install commands" in await site.run("host install-commands")
 
 
+@pytest.mark.exhaustive
 async def test_advice_for_a_target_that_needs_rsa_works() -> None:
     async with open_site() as site:
         refusal = await site.run(f"{ADD} --target zyxel-gs1900", expect=1)

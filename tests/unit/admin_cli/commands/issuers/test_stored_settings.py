@@ -6,6 +6,7 @@ from unittest import mock
 
 import attrs
 import click
+import pytest
 
 from tests.fakes.offline_ca import CA_BUNDLE
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
@@ -16,6 +17,7 @@ SECRET_FIELD = "RFC2136_TSIG_SECRET"
 CREATE = "dns create lab --provider rfc2136 --zone lab.example --set RFC2136_NAMESERVER=127.0.0.1:1"
 
 
+@pytest.mark.exhaustive
 async def test_issuer_from_creation_to_deletion(tmp_path):
     async with open_cli() as cli:
         settings = cli.scene.services.settings
@@ -42,6 +44,7 @@ async def test_issuer_from_creation_to_deletion(tmp_path):
         assert "lab" not in settings.issuers
 
 
+@pytest.mark.exhaustive
 async def test_dns_secrets_never_come_from_arguments():
     async with open_cli() as cli:
         assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns providers rfc2136")
@@ -111,6 +114,7 @@ async def test_refused_deletion_of_dns_credentials_lists_certificates_together_b
         assert "default/" not in output
 
 
+@pytest.mark.exhaustive
 async def test_dns_credentials_with_a_working_replacement_are_deleted_without_force():
     async with open_cli() as cli:
         services = cli.scene.services

@@ -19,6 +19,7 @@ async def call(api, method, path, body=None, headers=ADMIN):
     return response.status_code, await response.get_json()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fields", "origin", "granted", "host"),
     [

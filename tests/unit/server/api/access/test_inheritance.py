@@ -40,6 +40,7 @@ def set_issuer_in_file(api, params):
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("successor", "new_key_status"), [(SAME_CA, 200), (OTHER_CA, 403)])
 async def test_recreated_issuer_names_the_grants_and_inherits_them_on_request(successor, new_key_status):
     async with open_api() as api:
@@ -61,6 +62,7 @@ async def test_recreated_issuer_names_the_grants_and_inherits_them_on_request(su
         assert not (await send(api, "GET /issuers/ca", 200))["warning"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("successor", [SAME_CA, OTHER_CA])
 @pytest.mark.parametrize(("source", "target"), [("file", "file"), ("file", "storage"), ("storage", "file")])
 async def test_issuer_that_involves_the_file_keeps_its_grants_only_with_the_same_ca(source, target, successor):
@@ -110,6 +112,7 @@ async def test_no_identity_is_stored_while_an_older_release_runs(monkeypatch):
         assert not await api.harness.storage.list(keys.OBJECT_IDENTITY.build_path("certificates"))
 
 
+@pytest.mark.exhaustive
 async def test_keys_of_a_deleted_team_go_to_other_groups_only_after_a_confirmation():
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

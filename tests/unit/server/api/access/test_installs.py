@@ -46,6 +46,7 @@ async def list_granted_ids(api, token):
     return {entry["name"]: entry.get("granted_as") for entry in await send(api, token, "GET", "/certificate/metadata")}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("domains", [[], ["web1.example.org"], ["*"]])
 async def test_token_follows_but_never_changes_its_certificate(domains):
     async with open_api() as api:
@@ -145,6 +146,7 @@ async def test_preview_names_hosts_that_lose_the_certificate_or_gain_a_name():
         assert impact["warnings"] == ["These hosts get a key that is also valid for example.net: bound."]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_host_key", [False, True])
 @pytest.mark.parametrize("shares_token", [False, True])
 async def test_host_cannot_delete_what_another_host_installs(has_host_key, shares_token):
@@ -293,6 +295,7 @@ async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_r
             assert list_hosts("shared") == {"alice/older", "alice/no-access"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("minutes", "san", "has_alert"),
     [(1, "old.example.com", False), (15, "old.example.com", True), (1, "x.example.com", True)],

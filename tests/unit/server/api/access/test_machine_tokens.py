@@ -47,6 +47,7 @@ def report(api, host, token):
     api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host), sender=token["id"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_agent_survives_pauses_and_lost_responses_while_old_secrets_end(seed):
     choices = random.Random(seed)
@@ -73,6 +74,7 @@ async def test_agent_survives_pauses_and_lost_responses_while_old_secrets_end(se
         assert len(secrets) > 3, "the secret rotates"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_hosts_that_share_a_token_never_lock_each_other_out(seed):
     choices = random.Random(seed)

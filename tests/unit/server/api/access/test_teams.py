@@ -65,6 +65,7 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
         assert await put(api, {"issuers": ["retired", "test"]}) == 204
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "status", "token_owners"),
     [

@@ -52,6 +52,7 @@ async def put_with_nulls(api, token):
     return await put(api, token, Username=token.username, scope=["read"], domains=None, duration=None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("new_secret", [rotate, put, put_with_nulls])
 async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets(new_secret):
     clock = MovableClock()
@@ -75,6 +76,7 @@ async def test_a_new_secret_keeps_every_restriction_and_ends_all_earlier_secrets
         assert await works(api, (await (await put(api, before, duration="30d")).get_json())["token"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sent", "changed"),
     [

@@ -73,6 +73,7 @@ async def test_the_list_has_every_token_and_no_hash() -> None:
         assert "Hash" not in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path"), [("POST", ""), ("PUT", ""), ("GET", ""), ("GET", "/x"), ("GET", "/self"), ("DELETE", "/x")]
 )

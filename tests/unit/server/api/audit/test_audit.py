@@ -231,6 +231,7 @@ async def test_invalid_api_key_on_read_is_logged_by_every_node(*, leads: bool) -
         assert audit_events == [("api_key.refused", 401)]
 
 
+@pytest.mark.exhaustive
 async def test_no_secret_gets_into_an_entry_or_a_line_of_the_log() -> None:
     secret = "s3cr3t-that-opens-everything"
     pem = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIPlanted\n-----END PRIVATE KEY-----"

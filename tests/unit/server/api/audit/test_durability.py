@@ -109,6 +109,7 @@ async def test_issuing_takes_one_write_for_the_audit_log() -> None:
         assert [path for path, _ in storage.copies if "audit" in path] == [WRITE_AHEAD]
 
 
+@pytest.mark.exhaustive
 async def test_issuing_in_the_web_ui_takes_one_write_for_the_audit_log() -> None:
     storage = RecordingStorage()
     async with open_api(storage=storage) as api:
@@ -124,6 +125,7 @@ async def test_issuing_in_the_web_ui_takes_one_write_for_the_audit_log() -> None
             assert (paths.count("certificates/alice/test/a.example"), paths.count(WRITE_AHEAD)) == (1, 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("method", "suffix"), [("POST", "/rotate"), ("DELETE", "")])
 async def test_next_leader_finds_the_outcome_of_a_token_change(method: str, suffix: str) -> None:
     storage = RecordingStorage()
@@ -180,6 +182,7 @@ async def test_entries_name_each_issued_and_revoked_certificate() -> None:
         assert len(await entries(api)) == 4
 
 
+@pytest.mark.exhaustive
 async def test_restore_is_reported_as_a_gap() -> None:
     async with open_api() as api, audited(api):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())

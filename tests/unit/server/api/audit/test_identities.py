@@ -120,6 +120,7 @@ async def test_work_of_an_operation_names_its_token() -> None:
         assert "alice/ci, deploy job" in str(await call(api, "GET", "certificates/deleted"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("restriction", "visible"),
     [({"issuers": ("test",)}, 2), ({"issuers": ("other",)}, 0), ({"domains": ("a.example",)}, 1)],

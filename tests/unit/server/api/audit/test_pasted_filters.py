@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import urlencode
 
+import pytest
 from cryptography import x509
 
 from acme_manager.domain.access.token import Scope
@@ -24,6 +25,7 @@ async def fetch_notice(api: Api, query: str) -> str:
     return (await response.get_json()).get("notice", "")
 
 
+@pytest.mark.exhaustive
 async def test_both_fingerprints_find_key_downloads() -> None:
     async with open_audited() as api:
         issued = await (await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())).get_json()

@@ -67,6 +67,7 @@ async def test_start_response_lists_unknown_serial_numbers() -> None:
         assert started["warnings"] == ["serial numbers that match no selected certificate: c3"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "field"),
     [

@@ -65,6 +65,7 @@ async def test_relabeling_reports_failed_and_remaining_certificates(monkeypatch:
         await trio.testing.wait_all_tasks_blocked()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_selected_certificates_are_relabeled_in_ui() -> None:
     async with open_api() as api:

@@ -61,6 +61,7 @@ async def test_certificate_is_transferred_and_transferred_back() -> None:
         assert (len(api.harness.ca.revoked), revoked) == (2, set())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("renewed", [(), ("alice",), ("web",), ("alice", "web"), ("web", "alice")], ids=str)
 async def test_repeating_request_completes_interrupted_transfer(renewed: Sequence[str]) -> None:
     clock = MovableClock()
@@ -89,6 +90,7 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
         assert len(api.harness.ca.revoked) == len(api.harness.ca.placed)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["a host", "an ACME client", "a known key", "one that is there"])
 async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str) -> None:
     async with open_api() as api, audited(api):

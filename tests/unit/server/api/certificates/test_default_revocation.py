@@ -121,6 +121,7 @@ async def test_earlier_releases_of_the_cli_and_the_agent_revoke_nothing(user_age
         assert owner.api.harness.ca.revoked == []
 
 
+@pytest.mark.exhaustive
 async def test_cli_revokes_nothing_if_a_proxy_replaces_its_user_agent(monkeypatch):
     monkeypatch.setattr(default_revocation, "_EXEMPT_USER_AGENTS", ())
     declaration = "version: 1\ncertificates:\n- {owner: web, name: %s, issuer: test, domain: %s}\n"

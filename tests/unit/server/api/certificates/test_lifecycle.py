@@ -126,6 +126,7 @@ _WISHED = {"issuer": "test", "domain": "example.com", "name": ""}
 _NOTHING = {"issuer": "test", "domain": "nothing.example", "name": ""}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "scope", "names"),
     [
@@ -195,6 +196,7 @@ async def test_owners_do_not_see_each_other() -> None:
         assert api.harness.ca.revoked == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("header", "message"),
     [
@@ -235,6 +237,7 @@ async def test_token_from_go_test_suite_is_accepted() -> None:
         assert (await api.client.get(f"{PATH}/metadata", headers=headers)).status_code == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "message"),
     [

@@ -52,6 +52,7 @@ async def test_any_token_lists_all_certificates_of_its_owner(api: Api) -> None:
     assert await search_certificates(api, "") == ["a/one.example", "a/two.example", "b/one.example", "b/web.example"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -97,6 +98,7 @@ async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed:
     assert await search_certificates(api, f"?{urlencode({'q': printed})}") == ["a/numbered.example"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -119,6 +121,7 @@ async def test_names_are_found_whatever_their_spelling(api: Api, query: str, exp
     assert await search_certificates(api, query) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sort", SORTABLE_FIELDS)
 async def test_every_documented_sort_order_works(api: Api, sort: str) -> None:
     assert sorted(await search_certificates(api, f"?sort={sort}")) == sorted(
@@ -160,6 +163,7 @@ def next_page(answer: Response) -> str:
     return next((target.strip("<>") for target, rel in links if rel == 'rel="next"'), "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sort", ["", *SORTABLE_FIELDS, *(f"-{name}" for name in SORTABLE_FIELDS)])
 async def test_pagination_skips_nothing_during_inserts_and_deletes(api: Api, sort: str) -> None:
     certificates, seen = api.harness.state.certificates, []

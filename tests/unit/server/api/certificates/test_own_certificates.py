@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
 import trio
 
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
@@ -31,6 +32,7 @@ async def open_api_with_server_certificate() -> AsyncIterator[tuple[Api, Mapping
         yield api, headers
 
 
+@pytest.mark.exhaustive
 async def test_token_with_server_owner_name_reads_only_its_own_certificates() -> None:
     async with open_api_with_server_certificate() as (api, headers):
         for path in ("/api/v1/certificate/metadata", "/api/v1/events", "/certificates", "/ui/certificates"):
@@ -69,6 +71,7 @@ async def test_legacy_token_cannot_create_server_certificate() -> None:
         assert (response.status_code, api.harness.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
 
 
+@pytest.mark.exhaustive
 async def test_admin_and_server_can_change_server_certificates() -> None:
     async with open_api_with_server_certificate() as (api, _):
         changed = await api.harness.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="by=server"))

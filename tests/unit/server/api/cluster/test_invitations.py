@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
+
 from acme_manager.common.storage.keys import INVITATION
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
@@ -56,6 +58,7 @@ async def test_code_guessing_is_rate_limited() -> None:
         assert "Retry-After" in response.headers
 
 
+@pytest.mark.exhaustive
 async def test_retries_of_stale_code_do_not_block_new_code() -> None:
     async with open_api() as api:
         await api.services.access.invitations.create_invitation(ID, "sealed")

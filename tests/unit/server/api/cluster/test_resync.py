@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -76,6 +77,7 @@ async def test_admin_accepts_different_storage_on_affected_node() -> None:
         assert (response.status_code, await response.get_json()) == (200, {"name": "node-a"})
 
 
+@pytest.mark.exhaustive
 async def test_accept_storage_reports_missing_leader(autojump_clock: MockClock) -> None:
     cluster = Follower(write_error=NoQuorum("only 0 of 1 voters can be reached; unreachable: old-host"))
 

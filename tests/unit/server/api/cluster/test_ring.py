@@ -179,6 +179,7 @@ async def test_node_is_ready_while_it_can_serve_reads(cluster: SingleNode, statu
         assert words == (await response.get_json())["parts"]["ring"]
 
 
+@pytest.mark.exhaustive
 async def test_openapi_documents_both_ring_responses() -> None:
     async with open_api() as api:
         record = await (await api.client.get("/swagger/doc.json")).get_json()

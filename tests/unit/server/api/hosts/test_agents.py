@@ -90,6 +90,7 @@ async def test_hosts_require_ownership_and_scope() -> None:
         assert (await api.client.post(REPORT, json=body())).status_code == 401
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("report", "invalid_fields"),
     [

@@ -153,6 +153,7 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
         assert (await covered.get_json())["token"] == ""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("pattern", ["own.example.com", "example.com"])
 @pytest.mark.parametrize("hosts", [("web-1",), ("web-1", "web-2")])
 async def test_requesting_token_is_bound_unless_other_hosts_use_the_token(pattern: str, hosts: tuple[str, ...]) -> None:

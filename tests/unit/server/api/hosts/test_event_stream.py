@@ -146,6 +146,7 @@ async def test_host_is_connected_only_through_a_token_with_which_it_has_reported
         assert not presence.build_connected_check()("alice/web")
 
 
+@pytest.mark.exhaustive
 async def test_list_version_identifies_everything_that_an_agent_reads_from_the_list(autojump_clock):
     rng = random.Random(0)
     lists_by_version = {}

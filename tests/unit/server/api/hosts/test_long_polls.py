@@ -107,6 +107,7 @@ async def test_token_revocation_ends_poll() -> None:
         assert (await api.client.get(EVENTS)).status_code == 401
 
 
+@pytest.mark.exhaustive
 async def test_long_polls_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(drain=10 * SOON)) as server, trio.open_nursery() as nursery:
         headers, answers = server.api.token(), []

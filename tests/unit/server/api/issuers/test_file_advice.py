@@ -29,6 +29,7 @@ def test_no_runbook_entry_edits_a_file_entry_in_the_web_ui():
         assert ("/etc/file" in explain_alert(alert).advice) is bool(entry.file_advice), key
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_issued", [False, True])
 @pytest.mark.parametrize(
     ("challenge", "place"),

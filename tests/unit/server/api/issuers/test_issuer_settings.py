@@ -188,6 +188,7 @@ async def test_acme_client_needs_the_target_and_the_source_of_a_move():
         assert "ACME clients order under" in await send(api, "DELETE /issuers/source", 409)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("challenge", "is_at_risk"),
     [

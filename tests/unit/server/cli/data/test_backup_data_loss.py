@@ -113,6 +113,7 @@ async def test_storage_that_backup_refuses_can_still_be_replaced(commands, state
     assert len(commands.list_files()) == 1 + copy_count
 
 
+@pytest.mark.exhaustive
 def test_safety_copy_can_be_encrypted_for_ssh_keys():
     rsa_key = rsa.generate_private_key(65537, 2048)
     for key, key_format in (

@@ -122,6 +122,7 @@ def test_key_derivations_never_change():
     assert compute_backup_mac(SECRET, bytes(32), 33).startswith("a0d14ca741efbdee350f88d752510a29")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_test_copy", [False, True])
 async def test_file_and_secret_restore_configuration_identity_and_data(recovery, is_test_copy):
     await recovery.restore(backup_test_copy=is_test_copy)
@@ -168,6 +169,7 @@ async def test_missing_backup_is_reported_before_the_secret_is_needed(recovery):
     await recovery.assert_rejected("does not exist", backup_secret_file="")
 
 
+@pytest.mark.exhaustive
 async def test_damaged_file_changes_nothing(recovery):
     content = recovery.file.read_bytes()
     generator = random.Random(1)

@@ -22,6 +22,7 @@ def test_destructive_command_has_a_dry_run(name):
         reject_flags_without_effect(parse_command_line(SERVER, words))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", COMMANDS)
 def test_flags_of_other_commands_and_modes_are_refused(name, capsys):
     foreign_flags = {flag for command in COMMANDS.values() for flag in command.shown_flags if "backup." in flag}

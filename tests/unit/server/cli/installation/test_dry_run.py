@@ -18,6 +18,7 @@ def read_files():
     return {str(file): file.read_bytes() for file in Path.cwd().rglob("*") if file.is_file()}
 
 
+@pytest.mark.exhaustive
 def test_init_previews_exactly_the_files_that_it_then_writes(run, places, monkeypatch):
     Path("root.pem").write_bytes(authority().cert_pem.bytes())
     secrets = {"b2xk", "bmV3"}

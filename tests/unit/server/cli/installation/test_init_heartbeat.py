@@ -12,6 +12,7 @@ from tests.unit.server.cli.installation.harness import NEW, fixture_places, fixt
 URL = "https://monitor.test/secret-token/"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("flags", [(), ("-secret-files",)])
 def test_url_is_set_replaced_and_removed(flags, run, places, monkeypatch):
     for answer, words, exit_code, expected in (

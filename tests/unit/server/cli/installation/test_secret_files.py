@@ -31,6 +31,7 @@ def hash_of_printed_key(output):
     return hash_secret(re.search(r"shown only now:\n\n +(\S+)", output)[1])
 
 
+@pytest.mark.exhaustive
 def test_commands_keep_secrets_out_of_a_configuration_with_secret_files(run, places, monkeypatch):
     output = run(init, *NEW, "-secret-files")
     assert load_installed_config(places).common.api_keys[0].hash == hash_of_printed_key(output)
@@ -50,6 +51,7 @@ def test_commands_keep_secrets_out_of_a_configuration_with_secret_files(run, pla
     assert list_inline_secrets(places) == []
 
 
+@pytest.mark.exhaustive
 def test_moving_all_secrets_keeps_the_meaning_and_existing_files(run, places):
     content = copy.deepcopy(INLINE)
     content["common"]["notifications"].append({"name": "mail", "to": "env:MAIL_URL"})

@@ -59,6 +59,7 @@ def provider(environ: dict[str, str]) -> PluginDnsProvider:
     return created
 
 
+@pytest.mark.exhaustive
 async def test_script_writes_and_removes_records_without_changing_installation(
     environ: dict[str, str], tmp_path: Path
 ) -> None:

@@ -608,6 +608,7 @@ def flags(tmp_path: Path) -> Flags:
     return Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key), tls_client_ca_file=str(files.ca))
 
 
+@pytest.mark.exhaustive
 async def test_nodes_authenticate_with_certificates(flags: Flags) -> None:
     async with open_server(flags=flags) as leader:
         assert leader.url.startswith("https://")

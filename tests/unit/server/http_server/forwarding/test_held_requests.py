@@ -79,6 +79,7 @@ async def count_steps_while_held(cause: str, writes: int) -> int:
     return counter.steps
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("cause", ["election", "unreachable leader", "takeover", "overdue heartbeat"])
 async def test_many_held_writes_cost_as_much_as_one_and_all_resume_promptly(
     cause: str, autojump_clock: trio.testing.MockClock

@@ -55,6 +55,7 @@ async def test_untrusted_leader_error_says_what_to_change(flags: Flags, tmp_path
     assert "change `common.ring_keys` on all nodes" in error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trusted", [True, False])
 async def test_unpublished_certificate_requires_trusted_ca(flags: Flags, tmp_path: Path, trusted: bool) -> None:
     """For example, the certificate of a proxy in front of the leader."""

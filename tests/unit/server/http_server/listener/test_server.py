@@ -302,6 +302,7 @@ async def test_client_that_does_not_read_response_is_disconnected(limits: Connec
         await stream.aclose()
 
 
+@pytest.mark.exhaustive
 async def test_slow_client_receives_complete_long_list() -> None:
     async with (
         open_server(settings=ApiLimits(response_timeout=SHORT_TIMEOUT_SECONDS)) as server,
@@ -377,6 +378,7 @@ async def test_a_body_that_does_not_arrive_in_time_is_a_408() -> None:
         assert (await closed_by_server(stream)).startswith(b"HTTP/1.1 408 ")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sent", "status"),
     [

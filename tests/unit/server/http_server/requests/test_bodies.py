@@ -109,6 +109,7 @@ _json = st.recursive(
 )
 
 
+@pytest.mark.exhaustive
 @given(st.binary() | _json.map(lambda value: json.dumps(value).encode()))
 def test_any_body_decodes_or_raises_invalid_request(body: bytes) -> None:
     with contextlib.suppress(InvalidRequest):

@@ -97,6 +97,7 @@ async def test_invalid_value_is_refused_with_the_name_of_its_parameter(name: str
             await decode(f"{name}={value}")
 
 
+@pytest.mark.exhaustive
 async def test_routes_enforce_the_parameter_types_in_the_openapi_document(tmp_path: Path) -> None:
     checked = 0
     async with open_scene(tmp_path) as scene:

@@ -35,6 +35,7 @@ def places(secret: str) -> Iterator[tuple[str, str]]:
     yield "GET", f"/ui/token-revoke?id={text}"
 
 
+@pytest.mark.exhaustive
 async def test_credential_in_url_is_not_logged_or_echoed() -> None:
     async with open_api() as api, audited(api):
         _, bearer = await api.services.access.tokens.create_token(token_params())

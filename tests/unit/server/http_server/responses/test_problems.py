@@ -60,6 +60,7 @@ class Failing:
         raise self.error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("error", "status", "slug", "wait"), TABLE, ids=lambda value: str(value)[:40])
 async def test_every_error_maps_to_its_response(error: Exception, status: int, slug: str, wait: str | None) -> None:
     async with open_api(replaced={"certificates.actions": Failing(error)}) as api:

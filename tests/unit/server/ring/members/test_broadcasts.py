@@ -157,6 +157,7 @@ def test_byte_count_matches_queued_messages() -> None:
         assert queue._sorted_items == sorted(queue._items.values())
 
 
+@pytest.mark.exhaustive
 def test_a_pick_from_a_long_queue_takes_no_longer_than_from_a_short_one() -> None:
     def per_pick(length: int) -> float:
         queue = BroadcastQueue(length)

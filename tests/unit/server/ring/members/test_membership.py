@@ -347,6 +347,7 @@ def test_only_dead_members_can_be_forgotten(name: str) -> None:
     assert status(ring) is MemberStatus.ALIVE
 
 
+@pytest.mark.exhaustive
 def test_dead_members_are_listed_for_a_day_and_departed_for_five_minutes() -> None:
     ring = knowing(2, probe_interval=5.0, call_interval=600.0)  # a day of every second takes seconds
     ring.handle_message(dead("b"), ELSEWHERE, 0.0)

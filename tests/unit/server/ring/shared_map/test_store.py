@@ -235,6 +235,7 @@ def test_sizes_by_kind_match_stored_entries() -> None:
     assert +copy.tombstone_counts == {}
 
 
+@pytest.mark.exhaustive
 def test_twenty_thousand_certificates_take_well_under_sixty_megabytes() -> None:
     tracemalloc.start()
     try:

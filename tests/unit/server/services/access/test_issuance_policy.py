@@ -35,6 +35,7 @@ def domains_of(harness, owner="alice"):
     return sorted(certificate.domain for certificate in harness.state.certificates.records_of_owner(owner))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("caller", "team_issuers", "allowed"),
     [

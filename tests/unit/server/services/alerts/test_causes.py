@@ -252,6 +252,7 @@ async def test_expired_certificate_with_a_fixed_cause_waits_only_for_a_near_retr
         assert await list_awaiting_retry(api) == {"a.example.com"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("challenges", [("auto", "auto"), ("auto", "auto", "")])
 async def test_deleted_dns_credentials_give_one_alert(challenges: tuple[str, ...]) -> None:
     async with open_api() as api:

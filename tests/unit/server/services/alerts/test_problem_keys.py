@@ -10,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.endpoints.status import build_endpoint_alert_key
@@ -156,6 +158,7 @@ def collect_keys() -> tuple[set[str], set[str]]:
     return texts, computed
 
 
+@pytest.mark.exhaustive
 def test_keys_are_unchanged():
     texts, computed = collect_keys()
     assert texts == RELEASED_KEYS, "add a new key to RELEASED_KEYS, and never change a key"

@@ -90,6 +90,7 @@ async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported
         assert node_under_test.metric("last_gap_timestamp_seconds") == node_under_test.clock.at.timestamp()
 
 
+@pytest.mark.exhaustive
 async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
         node_under_test.storage.down = StorageUnavailable("sealed")

@@ -24,6 +24,7 @@ async def test_existing_objects_resolve_to_their_owner() -> None:
         assert _get_owner(harness, "team.answer", "bob/pay.example") == "bob"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("action", "object"),
     [

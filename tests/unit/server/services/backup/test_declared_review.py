@@ -27,6 +27,7 @@ def for_each_sample(*rules):
     return pytest.mark.parametrize("sample", samples, ids=lambda sample: sample.declaration.title)
 
 
+@pytest.mark.exhaustive
 @for_each_sample(OnRestore.KEEP, OnRestore.REVIEW)
 async def test_review_has_every_kind_of_decision(sample):
     storage = create_storage("production")

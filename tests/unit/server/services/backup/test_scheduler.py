@@ -135,6 +135,7 @@ async def test_backup_from_the_future_does_not_suspend_backups(open_node):
         assert len(await node.run_after(-400 * DAY)) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 def test_retention_is_bounded_and_keeps_a_week_with_any_clock(tmp_path, seed):
     rng = random.Random(seed)
@@ -251,6 +252,7 @@ async def test_working_timer_gets_no_second_schedule(open_node):
         assert node.alerts == ["backup"]
 
 
+@pytest.mark.exhaustive
 async def test_only_the_explicit_choice_ends_the_alert_about_missing_backups(open_node):
     async with open_node(daily=False) as node:
         assert node.alerts == []

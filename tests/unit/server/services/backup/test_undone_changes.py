@@ -51,6 +51,7 @@ async def has_leaked_key(storage):
     return any(key.startswith("leaked/") for key in entries or ())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("replacing", [True, False])
 async def test_review_names_the_entries_of_a_restored_backup(replacing):
     storage = create_storage("production", "")

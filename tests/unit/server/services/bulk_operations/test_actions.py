@@ -527,6 +527,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         assert (await operating.get_status())[0] == "done"
 
 
+@pytest.mark.exhaustive
 async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -608,6 +609,7 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
         assert (state, final_progress.done, final_progress.failures) == ("aborted", 2, (failure,))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "params"),
     [
@@ -690,6 +692,7 @@ async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(
         assert (await operating.get_status())[0] == "done"
 
 
+@pytest.mark.exhaustive
 async def test_revocation_operation_deletes_certificates_without_renewing_them(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -729,6 +732,7 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
         assert operating.certificates[0].renewal_count == 1  # the operation did not select this certificate
 
 
+@pytest.mark.exhaustive
 async def test_failed_revocation_is_retried_before_the_operation_finishes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -754,6 +758,7 @@ async def test_failed_revocation_is_retried_before_the_operation_finishes(
         assert await operating.renewing.harness.issuing.open_orders.order_records.read_all() == []
 
 
+@pytest.mark.exhaustive
 async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         harness = operating.renewing.harness
@@ -786,6 +791,7 @@ async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clo
         assert list(harness.operations.list_operations()) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "params", "where"),
     [
@@ -809,6 +815,7 @@ async def test_invalid_parameter_is_refused_with_its_field_name(
         assert caught.value.where == where
 
 
+@pytest.mark.exhaustive
 async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         operations, storage = operating.renewing.harness.operations, operating.renewing.harness.storage
@@ -831,6 +838,7 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
         assert operations.get_operation("60").state is BulkOperationState.RUNNING
 
 
+@pytest.mark.exhaustive
 async def test_progress_is_recomputed_only_for_changed_certificates(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -861,6 +869,7 @@ async def test_progress_is_recomputed_only_for_changed_certificates(
         assert set(evaluated) == {made[at].domain for at in (3, 5, 7)}
 
 
+@pytest.mark.exhaustive
 async def test_certificate_deleted_before_its_turn_counts_as_removed(
     autojump_clock: trio.abc.Clock,
 ) -> None:

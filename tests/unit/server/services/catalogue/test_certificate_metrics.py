@@ -250,6 +250,7 @@ async def test_text_of_many_tokens_is_reused_until_a_token_changes_or_ten_minute
     assert set((await read_days()).values()) == {1.98958, 2.98958, 3.98958}
 
 
+@pytest.mark.exhaustive
 async def test_scrape_yields_to_other_tasks_and_tolerates_concurrent_changes(
     shelf: Shelf, nursery: trio.Nursery
 ) -> None:

@@ -209,6 +209,7 @@ async def test_steps_are_reported_in_order() -> None:
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changes", "where", "text"),
     [
@@ -691,6 +692,7 @@ async def test_a_certificate_that_exceeds_a_limit_of_storage_is_kept_on_disk_and
         assert await harness.storage.list(ORDERS) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("since", ["nothing", "another order", "damage"])
 async def test_spooled_copy_is_used_only_for_its_own_order(
     since: str, autojump_clock: trio.testing.MockClock, tmp_path: Path
@@ -739,6 +741,7 @@ async def test_an_issuance_ends_at_its_time_limit(autojump_clock: trio.testing.M
         assert 240 <= elapsed() < 241
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["validate", "finalize", "download"])
 async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
     storage = MemoryStorage(FixedClock())
@@ -808,6 +811,7 @@ async def test_next_leader_publishes_a_stored_certificate_without_reordering(
     assert await harness.storage.list(ORDERS) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("again", "facts"),
     [

@@ -257,6 +257,7 @@ async def test_order_the_leader_cannot_continue_is_left_to_the_next_leader(error
         assert len(await harness.storage.list(ORDERS)) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("others", [True, False])
 @pytest.mark.parametrize("ca_responded", [True, False])
 async def test_started_deletion_is_finished_by_any_next_leader(

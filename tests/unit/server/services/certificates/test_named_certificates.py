@@ -42,6 +42,7 @@ def certificate(domain: str, owner: str = "alice", **facts: Any) -> Certificate:
     return Certificate(domain=domain, issuer="le", owner=owner, **facts)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 def test_index_search_for_a_limited_token_matches_a_full_scan(seed: int) -> None:
     """Covers additions, changes and removals before and after the first search."""

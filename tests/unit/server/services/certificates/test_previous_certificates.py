@@ -55,6 +55,7 @@ async def secret(harness: Harness) -> dict[str, Any]:
     return dict((await harness.storage.get(KEY)).value or {})
 
 
+@pytest.mark.exhaustive
 async def test_old_record_gains_its_version_list_once_all_nodes_are_upgraded() -> None:
     cluster = Mixed()
     async with open_harness(cluster=cluster) as harness:
@@ -125,6 +126,7 @@ async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
         assert "PRIVATE KEY" not in (await secret(harness))["issued"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("text", ["no JSON", '[{"serial": 1}]', "{}"])
 async def test_manually_edited_version_entry_does_not_hide_other_entries(text: str) -> None:
     async with open_harness() as harness:

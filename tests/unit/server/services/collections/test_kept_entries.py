@@ -114,6 +114,7 @@ async def test_move_can_fail_at_each_write(storage, fault, event):
         assert await restart(storage) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("delay", range(0, 100, 9))
 async def test_change_during_the_move_is_stored_when_it_is_acknowledged(storage, delay):
     leader = await Leader(storage, 26).lead()

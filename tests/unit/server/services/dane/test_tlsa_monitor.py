@@ -134,6 +134,7 @@ async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
         assert all(text in section for text in ("Kept", str(pin(await mail.leaf())), "Matches"))
 
 
+@pytest.mark.exhaustive
 async def test_mismatch_alerts_the_owner_with_the_record_to_publish():
     async with mail_server() as mail:
         mail.publish(whole(await mail.leaf()))

@@ -17,6 +17,7 @@ from tests.unit.server.services.notifications.harness import Ring
 from tests.unit.server.web.browser import owner
 
 
+@pytest.mark.exhaustive
 async def test_person_is_told_once_and_the_copy_lapses():
     async with open_site() as site:
         await site.create()
@@ -38,6 +39,7 @@ async def test_person_is_told_once_and_the_copy_lapses():
         assert await site.send("GET", "alerts") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_alerts_name_exactly_the_outdated_places(seed):
     rng = Random(seed)
@@ -88,6 +90,7 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
         assert await site.list_places() == {"NAS": "At risk"}
 
 
+@pytest.mark.exhaustive
 async def test_advice_works_in_the_web_ui():
     async with open_site() as site:
         await site.create()
@@ -105,6 +108,7 @@ async def test_advice_works_in_the_web_ui():
             assert await site.send("GET", "alerts") == []
 
 
+@pytest.mark.exhaustive
 async def test_advice_works_in_the_cli(tmp_path):
     async with open_site() as site, serving(site.api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_TOKEN": site.token["Authorization"].split()[1]}
@@ -124,6 +128,7 @@ async def test_advice_works_in_the_cli(tmp_path):
             assert await site.send("GET", "alerts") == []
 
 
+@pytest.mark.exhaustive
 async def test_invalid_places_and_addresses_are_refused():
     async with open_site() as site:
         await site.create()
@@ -140,6 +145,7 @@ async def test_invalid_places_and_addresses_are_refused():
         assert len(await site.list_places()) == MAX_PLACES_PER_CERTIFICATE
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["nothing", "address", "program", "token"])
 async def test_script_that_fetches_each_version_in_time_causes_no_alert(change):
     async with open_site() as site:
@@ -216,6 +222,7 @@ async def test_place_outlasts_a_restart_and_the_retention_of_callers():
         assert await restarted.list_places() == {"NAS": "Copy outdated"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("other_names", "day", "is_monitored", "before_expiry", "after_expiry"),
     [

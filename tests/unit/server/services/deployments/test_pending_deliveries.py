@@ -25,6 +25,7 @@ async def report_pending(site: Site, *, hours: int = 5, expiry_hours: int = 500,
     await Host(site).report(2, [{**current, "served": {"ok": True}}])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("situation", [{}, {"is_first": True}, {"hours": 48, "expiry_hours": 5}], ids=str)
 async def test_alert_waits_for_the_deadline(situation) -> None:
     async with open_site() as site:

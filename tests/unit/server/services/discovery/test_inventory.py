@@ -366,6 +366,7 @@ async def test_shard_of_an_earlier_release_is_read_and_edited_in_place() -> None
     assert observation["assigned_owner"] == "bob"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("decision", ["submit", "ignore", "assign", "delete", "remove host"])
 async def test_decision_survives_a_crash_right_after_its_acknowledgement(decision: str) -> None:
     storage = MemoryStorage(MovableClock())

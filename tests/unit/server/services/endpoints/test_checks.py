@@ -46,6 +46,7 @@ EXPIRED = issue_chain(end=NOW - timedelta(days=1))
 OTHER_CA = make_ca("Other root")
 
 
+@pytest.mark.exhaustive
 async def test_a_fault_at_one_address_is_reported_everywhere_until_it_is_fixed() -> None:
     faults = [
         (issue_chain(end=NOW + timedelta(days=10)), "at_risk", "endpoint_expiring"),
@@ -165,6 +166,7 @@ async def test_development_server_allows_only_loopback() -> None:
         assert monitor.api.services.endpoints.checker.get_address_policy(endpoint) is LOOPBACK_ONLY
 
 
+@pytest.mark.exhaustive
 async def test_each_managed_key_type_is_checked() -> None:
     async with open_monitor() as monitor:
         network = monitor.network
@@ -230,6 +232,7 @@ async def test_request_can_be_repeated_with_the_scope_that_it_needed() -> None:
                 await monitor.send("POST", "endpoints", body, headers=token, status=status)
 
 
+@pytest.mark.exhaustive
 async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() -> None:
     async with open_monitor() as monitor:
         monitor.api.harness.ca.now = monitor.api.services.clock.now
@@ -491,6 +494,7 @@ async def test_impact_lists_the_endpoints_of_a_renamed_certificate() -> None:
         assert f"{SHOP}:443" in [dependent["name"] for dependent in preview["impacts"][0]["dependents"]]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("host", "alert_count"), [(SHOP, 1), ("web2", 2)])
 async def test_outdated_host_explains_only_its_own_endpoint(host: str, alert_count: int) -> None:
     async with open_monitor() as monitor:

@@ -93,6 +93,7 @@ async def test_confirmation_waits_for_older_nodes_and_leaves_old_records_unchang
         await monitor.add(confirmed_addresses=[NAS], status=409)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("page", "query", "fields"),
     [

@@ -33,6 +33,7 @@ async def assert_silenced(monitor: Monitor, *, expected: bool) -> None:
     assert bool(listed["silenced_until"]) is expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["restart", "second outage", "further endpoint"])
 async def test_silence_ends_only_if_an_endpoint_gets_worse(event: str) -> None:
     async with open_monitor() as monitor, audited(monitor.api):
@@ -66,6 +67,7 @@ async def test_expiry_of_an_endpoint_with_a_warning_notifies_again() -> None:
         assert warning.worse < outage.worse == NOW + timedelta(days=10)
 
 
+@pytest.mark.exhaustive
 async def test_form_does_not_silence_an_outage_that_began_after_it_was_opened() -> None:
     async with open_monitor() as monitor, audited(monitor.api):
         await add_expiring_endpoint(monitor, 443, days_left=10)

@@ -305,6 +305,7 @@ async def test_preview_follows_renamed_and_recreated_certificates(action, seed):
     assert "script-www" not in preview
 
 
+@pytest.mark.exhaustive
 async def test_successor_inherits_no_downloads():
     async with open_installation(0) as site:
         await site.send("DELETE /certificate/www?owner=alice")
@@ -331,6 +332,7 @@ async def test_key_compromise_includes_the_predecessor_after_a_rename(reason, is
         assert site.harness.ca.has_revoked(site.downloads["script-www"]) == is_revoked
 
 
+@pytest.mark.exhaustive
 async def test_observer_notices_a_missing_relation(monkeypatch):
     monkeypatch.setitem(HOST_REPORTS.references, Relation.HOST_HAS_CERTIFICATE, lambda _key, _host: ())
     assert "host-0" in await list_unannounced_damage("delete certificate", 0)
@@ -358,6 +360,7 @@ async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_c
     assert [(used.certificate.ref, used.is_deleted) for used in plan.certificates] == [(bound.ref, is_replaced)]
 
 
+@pytest.mark.exhaustive
 async def test_offboarding_hands_over_the_token_of_a_script():
     async with open_installation(0) as site:
         assert await site.list_broken() == set()
@@ -379,6 +382,7 @@ async def test_move_does_not_cancel_a_key_replacement(reason):
     assert "then transfer or rename" in result["errors"]["alice/solo"]
 
 
+@pytest.mark.exhaustive
 async def test_lock_out_replaces_the_key_of_a_certificate_that_a_script_shares():
     async with open_installation(0) as site:
         await site.add_script_with_certificate()
@@ -389,6 +393,7 @@ async def test_lock_out_replaces_the_key_of_a_certificate_that_a_script_shares()
     assert [name.split()[0] for name in certificate["shared_with"]] == ["script-solo"]
 
 
+@pytest.mark.exhaustive
 async def test_every_declared_effect_has_a_reader(monkeypatch):
     """Each relation gets an extra record. Its notice must reach the preview, and its outage needs a reader."""
     async with open_installation(0) as site:
@@ -476,6 +481,7 @@ async def test_issuer_preview_ignores_the_case_of_allowed_issuers():
         assert token.id in json.dumps(await site.preview("delete", {"issuers": ["ca"]}))
 
 
+@pytest.mark.exhaustive
 async def test_recreated_issuer_lists_the_grants_that_it_has_not_inherited():
     async with open_installation(0) as site:
         await site.send("PUT /team/alice", {"issuers": ["ca"]})

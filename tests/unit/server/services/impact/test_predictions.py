@@ -148,6 +148,7 @@ async def test_a_script_that_downloads_a_certificate_depends_on_the_certificate_
         assert "immediately" in (await fleet.predict("replace", tokens=[token.id]))["summary"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("names", "is_in_use"),
     [(["wwww.example.com"], True), (["WWW.example.com", "more.example.com"], False), (["*.example.com"], False)],
@@ -161,6 +162,7 @@ async def test_only_a_dropped_name_affects_the_hosts_of_a_reissued_certificate(n
         assert ("a" in impact["hosts"]) == is_in_use
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("team_names", [(), ("*.example.com",), ("*.other.example",)])
 async def test_an_agent_is_expected_to_recover_only_if_its_request_succeeds(team_names):
     async with open_api(clock=MovableClock()) as api:
@@ -208,6 +210,7 @@ async def test_a_token_learns_nothing_about_other_owners_or_about_tokens():
             assert response.status_code == 403
 
 
+@pytest.mark.exhaustive
 async def test_harmful_update_returns_its_impact_and_raises_an_alert():
     async def update(domain, san=""):
         body = {"name": "www", "issuer": "test", "domain": domain, "san": san}

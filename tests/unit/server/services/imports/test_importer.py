@@ -57,6 +57,7 @@ async def test_renewal_has_a_new_key_and_keeps_the_subject_the_chain_and_the_set
         assert "alice/shop" in str(await buyer.send("GET", f"search?q={second['leaf_sha256']}"))
 
 
+@pytest.mark.exhaustive
 async def test_mistake_changes_nothing():
     async with open_buyer() as buyer:
         await buyer.buy()
@@ -87,6 +88,7 @@ async def test_mistake_changes_nothing():
         assert (await buyer.upload(shorter, accept_warnings=True))["names"] == ["*.example.com"]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_that_clients_reject_needs_more_than_accepted_warnings():
     async with open_buyer() as buyer:
         good_leaf = sign_csr(OWN_CSR)
@@ -231,6 +233,7 @@ async def test_switch_needs_the_rights_for_the_new_issuer_and_a_successful_order
         }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "options", "total", "instruction"),
     [
@@ -268,6 +271,7 @@ async def test_key_replacement_waits_for_an_import_with_another_key():
         assert "compromised" in problem["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("reason", "status"), [("keyCompromise", 400), ("superseded", 200)])
 async def test_leaked_key_is_refused_before_its_replacement_is_imported(reason, status):
     files = (sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)

@@ -82,6 +82,7 @@ async def test_earlier_key_of_a_host_stays_on_the_host():
         assert (after["csr"], after.get("private_key")) == (before["csr"], None)
 
 
+@pytest.mark.exhaustive
 async def test_keys_are_not_found_for_another_owner_or_name():
     async with open_buyer() as buyer:
         _, earlier, _ = await buy_and_keep_files(buyer)
@@ -107,6 +108,7 @@ async def test_restricted_token_gets_no_key_that_was_made_for_other_names(limits
         assert "secret" not in await assert_key_is_missing(limited, sign_csr(pending_csr, names=[BLOG]), name="")
 
 
+@pytest.mark.exhaustive
 async def test_recreated_name_gets_no_key_of_the_deleted_certificate_even_after_a_restore():
     async with open_buyer() as buyer:
         deleted_leaves = [(await buy_and_keep_files(buyer))[1] for _ in range(2)]
@@ -140,6 +142,7 @@ async def test_copy_of_a_deleted_certificates_csr_and_leaf_does_not_lead_to_its_
         assert "private_key" not in await buyer.fetch()
 
 
+@pytest.mark.exhaustive
 async def test_transfer_leaves_no_key_behind_and_takes_only_the_current_key_along():
     async with open_buyer() as buyer:
         bob = Buyer(buyer.api, buyer.api.token(username="bob"))

@@ -66,6 +66,7 @@ async def test_expired_intermediate_is_named_until_a_new_chain_is_imported():
         assert "The certificate has expired." in await read_reasons(201)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("leaked_name", "title"),
     [("shop", "Manual replacement needed: shop"), ("copy", "Key exposed: shop")],
@@ -96,6 +97,7 @@ async def test_leak_is_notified_after_a_reminder_and_despite_its_silence(leaked_
         assert await buyer.send("GET", "silences") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
 async def test_leaked_key_on_an_outdated_host_is_critical_despite_a_silence(reason):
     async with open_buyer() as buyer:

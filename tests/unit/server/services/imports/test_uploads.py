@@ -79,6 +79,7 @@ async def test_unusable_file_is_refused_with_the_reason(message):
         await read(*UNUSABLE_FILES[message])
 
 
+@pytest.mark.exhaustive
 async def test_wrong_password_is_not_quoted():
     with raises_invalid_field("password") as raised:
         await read(LEAF, ENCRYPTED_KEY, password="mistyped")

@@ -204,6 +204,7 @@ async def test_resync_reports_differences_and_a_second_resync_finds_none() -> No
         assert harness.registry.get_sample_value("acme_manager_storage_resync_secrets", {"kind": "certificate"}) == 2
 
 
+@pytest.mark.exhaustive
 async def test_request_during_a_throttled_resync_waits_for_one_shared_fast_resync(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from prometheus_client import CollectorRegistry
 
 from acme_manager.server.services.limits.ca_budgets import BudgetCollector, report_issuer_budgets
@@ -31,6 +32,7 @@ def test_report_shows_full_budgets_before_any_order() -> None:
         assert paused() == 0
 
 
+@pytest.mark.exhaustive
 def test_only_low_budgets_are_detailed_lowest_first() -> None:
     with open_node() as node:
         for number in range(150):

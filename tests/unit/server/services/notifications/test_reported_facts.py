@@ -83,6 +83,7 @@ def scramble(value, generator, field=""):
     return value
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SITUATIONS)
 async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, monkeypatch):
     generator = random.Random(name)
@@ -103,6 +104,7 @@ async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, mon
         )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["sites", "chain", "reload", "general"])
 async def test_neither_an_upgrade_nor_random_sentences_end_a_silence(name, monkeypatch):
     async with open_site(monkeypatch) as site:

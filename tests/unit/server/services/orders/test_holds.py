@@ -34,6 +34,7 @@ from tests.unit.server.services.renewal.harness import DAY, open_renewing
 OTHER_URL = "https://other.test/dir"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("days", [1, 6, 90])
 async def test_hold_alerts_and_ends_before_the_expiry(autojump_clock, days):
     async with open_renewing(ca=FaultyCa()) as renewing, run_in_background(renewing.run):

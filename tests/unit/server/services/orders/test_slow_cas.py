@@ -132,6 +132,7 @@ async def test_an_order_under_way_goes_on_under_the_next_leader(
     assert counted(ca) == (1, 1)
 
 
+@pytest.mark.exhaustive
 async def test_validation_lasting_hours_continues_with_its_response_published(autojump_clock: MockClock) -> None:
     ca, storage = FakeCa(quirks=CaQuirks(validating=5 * HOUR, processing=HOUR)), MemoryStorage(FixedClock())
     async with open_test_issuer(ca, max_orders=1) as issuer:
@@ -250,6 +251,7 @@ async def test_conflicting_challenges_are_presented_sequentially(
     assert 2 * takes <= elapsed() < 2.3 * (20 + takes)
 
 
+@pytest.mark.exhaustive
 async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(autojump_clock: MockClock) -> None:
     async with (
         open_test_issuer(FakeCa(quirks=CaQuirks(validating=HOUR, processing=HOUR))) as issuer,
@@ -262,6 +264,7 @@ async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(auto
         assert harness.certificates.get_metadata(EXAMPLE).serial
 
 
+@pytest.mark.exhaustive
 async def test_slow_dns_provider_continues_in_the_background(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -413,6 +416,7 @@ async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clo
     assert counted(ca) == (4, 4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("deleted", "labels"), [(False, "env=prod"), (True, "env=test")])
 async def test_labels_can_be_changed_while_an_order_is_under_way(
     autojump_clock: MockClock, deleted: bool, labels: str

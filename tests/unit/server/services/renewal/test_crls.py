@@ -218,6 +218,7 @@ async def test_later_window_does_not_hide_a_revocation(autojump_clock: trio.abc.
         assert renewing.harness.state.get_renewal_state(stored.certificate).is_revoked
 
 
+@pytest.mark.exhaustive
 async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing(ari=True) as renewing:
         issued = []

@@ -22,6 +22,7 @@ async def request_paused(harness):
     return (await harness.certificates.set_renewal_paused(ALICE, ID, paused=True)).certificate
 
 
+@pytest.mark.exhaustive
 async def test_pause_survives_edits_and_manual_renewal_until_resumed(autojump_clock):
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         certificates = renewing.harness.certificates

@@ -79,6 +79,7 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("where", ["one renewal", "a whole run"])
 async def test_unexpected_exception_does_not_stop_later_renewals(
     where: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
@@ -220,6 +221,7 @@ async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autoj
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock: trio.abc.Clock, by_hand: bool) -> None:
     accepts = [True]
@@ -330,6 +332,7 @@ async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autoju
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_applies(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -455,6 +458,7 @@ async def test_manual_renewal_starts_immediately_and_forced_renewal_waits_for_bu
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: trio.abc.Clock) -> None:
     months: dict[str, list[int]] = {}
 
@@ -503,6 +507,7 @@ async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_return
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_one(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -596,6 +601,7 @@ def stand_in(renewing: Renewing) -> None:
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
+@pytest.mark.exhaustive
 async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
@@ -659,6 +665,7 @@ async def test_urgent_renewal_that_did_not_run_is_retried_soon(autojump_clock: t
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_unorderable_record_fails_without_affecting_others(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -685,6 +692,7 @@ async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_agai
         assert len(renewing.ca.placed) == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "flaw",
     [

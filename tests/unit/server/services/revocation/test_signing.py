@@ -116,6 +116,7 @@ async def test_only_a_reported_compromise_revokes_other_certificates_or_blocks_a
             sequence.check()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("other", ["current", "earlier", "deleted", "revoked"])
 async def test_key_signs_for_a_lost_account_only_if_no_version_of_any_owner_needs_the_key(other):
     async with open_harness(ca=Boulder()) as harness:

@@ -148,6 +148,7 @@ async def test_new_leader_publishes_the_absence_of_a_token_that_it_has_never_see
             assert published == [(f"token/{token.id}", None)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["widen token", "rotate token", "widen team", "delete team"])
 async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
     storage = ObservedStorage()

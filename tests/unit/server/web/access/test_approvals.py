@@ -95,6 +95,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert "was withdrawn" in (await shop.get()).text
 
 
+@pytest.mark.exhaustive
 async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
     reason = "Use <b>shop.example</b>"
     async with member() as site, audited(site.api):
@@ -125,6 +126,7 @@ async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
         assert [request.status for request in site.api.services.access.approvals.list_requests()] == ["denied"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changed_team", "error"),
     [
@@ -147,6 +149,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         assert not api.services.queued_requests.list_all()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["token revoked", "token rotated", "request withdrawn", "protecting team deleted"])
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
@@ -173,6 +176,7 @@ async def test_nothing_is_issued_after(event):
         assert all(queued.error for queued in api.services.queued_requests.list_all())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("meanwhile", ["renewed", "edited", "recreated"])
 async def test_edit_is_applied_after_approval_unless_it_would_undo_another_change(meanwhile):
     async with member() as site:
@@ -234,6 +238,7 @@ async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelle
         assert "Not deployed yet" in (await shop.follow(sent)).root.one("h1").text
 
 
+@pytest.mark.exhaustive
 async def test_approvals_and_audit_log_show_the_name_of_a_token():
     async with open_api() as api, audited(api):
         await api.services.access.teams.save_team("pay", PROTECTING)

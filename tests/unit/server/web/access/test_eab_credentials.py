@@ -58,6 +58,7 @@ async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -
         assert "a list of allowed names" in refused.text
 
 
+@pytest.mark.exhaustive
 async def test_non_admins_get_only_their_own_eab_credentials() -> None:
     async with open_shop() as (api, _):
         other, _ = await api.harness.tokens.create_token(
@@ -83,6 +84,7 @@ async def test_no_eab_credentials_without_acme_server() -> None:
         assert not (await browser.get("certificates")).has_form("acme-key")
 
 
+@pytest.mark.exhaustive
 async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
     async with open_acme_test_server() as acme_site:
         api = Api(harness=acme_site.harness, services=acme_site.harness.services, app=acme_site.http.app)  # type: ignore[arg-type]
@@ -135,6 +137,7 @@ async def test_only_latest_clients_are_listed_without_reading_storage(
         assert "Not shown: 2 more clients" in listed.text
 
 
+@pytest.mark.exhaustive
 async def test_acme_client_certificates_are_titled_by_domain() -> None:
     refused = False
 

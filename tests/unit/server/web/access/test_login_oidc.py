@@ -31,6 +31,7 @@ def logout_link(page: Page) -> dict[str, list[str]]:
     return parse_qs(urlsplit(link).query)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("quick", [0, 1, 4])
 async def test_first_tab_logs_in_and_other_tabs_reuse_the_session(quick: int) -> None:
     async with open_sso_site() as site:
@@ -47,6 +48,7 @@ async def test_pending_logins_of_other_tabs_leave_room_for_the_latest() -> None:
         assert (await site.come_back(tabs[-1])).goes_to == pages[-1]
 
 
+@pytest.mark.exhaustive
 async def test_member_of_many_teams_logs_in_behind_proxy_with_small_buffers() -> None:
     async with open_sso_site(attrs.evolve(OIDC, owners=())) as site:
         groups = [f"cn=certificates of team {number},ou=groups,dc=example,dc=com" for number in range(80)]
@@ -198,6 +200,7 @@ async def test_malicious_username_does_not_become_an_owner() -> None:
         assert "<b>carol<b>" in page.id("account-menu").text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changed", "status", "words"),
     [
@@ -286,6 +289,7 @@ async def test_external_url_prefix_is_kept() -> None:
         assert parse_qs(urlsplit(link).query)["redirect_uri"] == ["https://proxy.example/certs/ui/login-callback"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "next", ["https://evil.example", "//evil.example", "/x", "javascript:alert(1)", "a\r\nb", "logout"]
 )

@@ -42,6 +42,7 @@ def left(api: Api) -> set[str]:
 OWN = {"name": "own"}, {"issuer": "test", "domain": "example.com"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("which", OWN)
 async def test_a_certificate_is_deleted_for_exactly_its_owner(which: dict[str, str]) -> None:
     async with with_twins() as (api, admin):
@@ -54,6 +55,7 @@ async def test_a_certificate_is_deleted_for_exactly_its_owner(which: dict[str, s
         assert before - left(api) == {CertificateId(TWIN, **which).key}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("which", OWN)
 async def test_a_certificate_is_changed_and_renewed_for_exactly_its_owner(which: dict[str, str]) -> None:
     async with with_twins() as (api, admin):
@@ -74,6 +76,7 @@ def api_id(api: Api, id: CertificateId) -> CertificateId:
     return api.services.certificates.actions.get_metadata(id).id
 
 
+@pytest.mark.exhaustive
 async def test_an_owner_downloads_their_own_key() -> None:
     async with with_twins() as (api, _):
         twin = await owner(api, username=TWIN)
@@ -112,6 +115,7 @@ async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
         assert (await admin.submit(form, typed=TWIN)).goes_to == "tokens?said=token-revoked"
 
 
+@pytest.mark.exhaustive
 async def test_an_operation_selects_exactly_its_owners() -> None:
     names = (TWIN, EVE, 'a, "b"')
     draft = BulkOperationDraft(params=OperationParams(owners=names))

@@ -15,6 +15,7 @@ from tests.unit.server.web.access.sso import BARE, GROUP, OIDC, member, open_sso
 from tests.unit.server.web.browser import Form, administrator
 
 
+@pytest.mark.exhaustive
 async def test_team_members_are_self_sufficient_without_an_admin() -> None:
     async with member() as site, audited(site.api):
         site.api.harness.state.publish_certificate(certificate("hers.example", "shop"))
@@ -98,6 +99,7 @@ async def test_member_of_two_teams_can_switch() -> None:
         assert [token.username for token in site.api.services.access.tokens.list_tokens()] == ["blog"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("asks_with", ["session", "token"])
 async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks_with: str) -> None:
     async with member() as site:
@@ -154,6 +156,7 @@ async def test_list_links_to_the_teams_that_the_viewer_may_see() -> None:
         assert not (await admin.get("team-details?owner=shop")).has_form("team-contact")
 
 
+@pytest.mark.exhaustive
 async def test_admin_creates_updates_and_deletes_a_team() -> None:
     async with open_sso_site(BARE) as site:
         admin = await administrator(site.api)

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
@@ -87,6 +89,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         assert ("No access to certificates" in listed, "still read" in listed) == (True, False)
 
 
+@pytest.mark.exhaustive
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
     async with member() as site:
         api, tokens = site.api, site.api.services.access.tokens

@@ -68,6 +68,7 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
         assert "tokenHash" not in record.json[token.id]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", ["token-create", "token-replace?id=web"])
 async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -> None:
     async with open_api() as api:
@@ -156,6 +157,7 @@ async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
         assert (await public.get("token-create")).goes_to.startswith("login")
 
 
+@pytest.mark.exhaustive
 async def test_token_list_shows_status_with_search_and_pagination() -> None:
     async with open_api() as api:
         store_token(api, "never")
@@ -226,6 +228,7 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         )
 
 
+@pytest.mark.exhaustive
 async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
@@ -300,6 +303,7 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         assert await status_of(api, bearer) == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("typed", ["ann", "web"])
 async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str) -> None:
     async with open_api() as api:

@@ -6,6 +6,8 @@ import csv
 import io
 from urllib.parse import urlencode
 
+import pytest
+
 from acme_manager.common.errors import OUTCOME_UNKNOWN_ADVICE
 from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -23,6 +25,7 @@ ENTRIES = (
 )
 
 
+@pytest.mark.exhaustive
 async def test_filters_match_what_the_columns_show() -> None:
     async with open_api() as api, audited(api):
         api.token(Scope.UPDATE, purpose="deploy job")

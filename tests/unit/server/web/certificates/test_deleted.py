@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
@@ -17,6 +19,7 @@ from tests.unit.server.web.certificates.sample_certificate import (
 )
 
 
+@pytest.mark.exhaustive
 async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)
@@ -100,6 +103,7 @@ async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> 
         assert not page.has_form("certificate-restore")
 
 
+@pytest.mark.exhaustive
 async def test_stale_buttons_restore_only_the_certificate_that_was_shown() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)

@@ -187,6 +187,7 @@ async def test_flash_message_is_replaced_by_the_result() -> None:
         assert "The renewal failed again. no such zone" in page.said
 
 
+@pytest.mark.exhaustive
 async def test_failed_request_is_retried_with_all_parameters() -> None:
     async def refuse(step: str) -> None:
         raise IssuanceFailed("no")
@@ -205,6 +206,7 @@ async def test_failed_request_is_retried_with_all_parameters() -> None:
             assert form["labels"] == request_body["labels"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("domain", "is_accepted"), [("example.com", True), ("exmaple.com", True), ("a..b", False)])
 async def test_edited_request_ends_the_alert_of_the_failed_request(domain: str, is_accepted: bool) -> None:
     async with open_api() as api:

@@ -21,6 +21,7 @@ async def refuse(_step):
     raise IssuanceFailed(f"the CA refuses {TYPO}")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("address", "form"),
     [
@@ -43,6 +44,7 @@ async def test_form_ends_the_alert(monkeypatch, address, form):
         assert await api.harness.certificates.get(stored.certificate.id) == stored
 
 
+@pytest.mark.exhaustive
 async def test_commands_end_the_alert_but_an_unrelated_edit_does_not(tmp_path, monkeypatch):
     update = f"certificate update {DOMAIN} --yes"
     with capture_logs():

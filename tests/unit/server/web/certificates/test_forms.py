@@ -54,6 +54,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert api.harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
+@pytest.mark.exhaustive
 async def test_form_input_survives_session_expiry() -> None:
     async with open_with_certificate(san="www.example.com", labels="env=test", bundle=True) as (api, _):
         alice, anna = await owner(api), await administrator(api)
@@ -91,6 +92,7 @@ async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
         assert page.form("certificate-update").values["csr"] == "nonsense"
 
 
+@pytest.mark.exhaustive
 async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
     async with open_with_certificate(name="shop") as (api, _):
         alice = await owner(api)
@@ -170,6 +172,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
 
 
+@pytest.mark.exhaustive
 async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
     for change, revoked in (
         ({}, []),
@@ -209,6 +212,7 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
         assert (len(api.harness.ca.placed), api.harness.ca.revoked) == (1, [])
 
 
+@pytest.mark.exhaustive
 async def test_forms_keep_input_when_there_is_no_leader() -> None:
     async with open_with_certificate() as (api, _):
         admin, cluster = await administrator(api), api.harness.cluster

@@ -12,6 +12,7 @@ from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Bu
 from tests.unit.server.web.browser import administrator, owner
 
 
+@pytest.mark.exhaustive
 async def test_upload_edit_and_renewal_with_a_warning():
     async with open_buyer() as buyer:
         browser = await owner(buyer.api)
@@ -82,6 +83,7 @@ async def test_replaced_version_that_needs_revocation_is_logged_as_an_error():
         assert [log["serial"] for log in logs if log["log_level"] == "error"] == [leaked["settings"]["serial"]]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_installed", [False, True])
 async def test_lock_out_cancels_only_the_pending_csr_of_the_host(is_installed):
     request = {"issuer": "imported", "csr": OWN_CSR, **NAMES}

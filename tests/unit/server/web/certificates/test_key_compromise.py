@@ -37,6 +37,7 @@ async def send(api, method, headers, **fields):
     return response.status_code
 
 
+@pytest.mark.exhaustive
 async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_replacement():
     async with open_api(common=LIMITED) as api, audited(api):
         leaked = csr_for("example.com")
@@ -79,6 +80,7 @@ async def test_only_callers_that_ask_for_it_are_refused_a_key_that_was_revoked_w
         assert await send(api, "POST", api.token(), csr=csr) == 201
 
 
+@pytest.mark.exhaustive
 async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times_a_day(monkeypatch):
     async with open_api() as api:
 
@@ -154,6 +156,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         assert (shared.id in left, reading.id in left, len(api.harness.ca.revoked)) == (False, True, 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["api", "ui"])
 async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_certificates_alive(interface):
     async with open_api() as api, audited(api):

@@ -23,6 +23,7 @@ def add_builtin_issuer(api, **lifetimes):
     return issuer
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("lifetimes", "limit"), [({}, 90), ({"default_days": 200}, 200), ({"max_days": 825}, 365)])
 async def test_pages_and_preflight_show_the_limit_of_the_role(lifetimes, limit):
     async with open_api() as api:

@@ -63,6 +63,7 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
         ]
 
 
+@pytest.mark.exhaustive
 async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> None:
     async with open_api() as api:
         finance = attrs.evolve(ALICE, username="finance")
@@ -108,6 +109,7 @@ async def test_pasted_csr_overrides_other_key_fields() -> None:
         assert (record.certificate.key_type, record.private_key) == ("", "")
 
 
+@pytest.mark.exhaustive
 async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() -> None:
     async with open_api() as api:
         api.token(username="bob")
@@ -123,6 +125,7 @@ async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() ->
         assert api.services.certificates.actions.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
 
 
+@pytest.mark.exhaustive
 async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
     async with open_api() as api:
         alice = await owner(api)
@@ -319,6 +322,7 @@ async def test_form_input_is_restored_after_login() -> None:
         assert api.harness.ca.placed == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("domain", "providers", "selected"),
     [
@@ -349,6 +353,7 @@ async def test_wildcard_selects_its_dns_provider(monkeypatch, domain, providers,
             )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("built_in", [True, False])
 async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
     class ClientRoleEngine(RootOnlyEngine):

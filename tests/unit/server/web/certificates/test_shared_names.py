@@ -73,6 +73,7 @@ async def test_both_owners_are_informed_of_a_shared_name() -> None:
         assert await needs(api) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "shared"), [("*.example.com", 1), ("*.com", 0), ("www.pay.example.com", 0)])
 async def test_wildcards_and_names_added_later_count_as_shared(name: str, shared: int) -> None:
     async with open_api() as api, audited(api):

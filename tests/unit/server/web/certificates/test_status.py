@@ -77,6 +77,7 @@ async def test_main_button_fixes_the_cause_if_the_viewer_may(tmp_path):
         assert await list_main_buttons(scene) == ["Edit DNS credentials"]
 
 
+@pytest.mark.exhaustive
 async def test_pages_name_the_blocking_credentials_only_to_viewers_of_their_alert(tmp_path):
     async with open_scene(tmp_path) as scene:
         await break_dns_credentials(scene)
@@ -92,6 +93,7 @@ async def test_pages_name_the_blocking_credentials_only_to_viewers_of_their_aler
             assert "DNS credentials shop" not in document, address
 
 
+@pytest.mark.exhaustive
 async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp_path, monkeypatch):
     async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
         await break_dns_credentials(scene)
@@ -178,6 +180,7 @@ async def test_renewal_of_an_exposed_key_is_offered_only_while_it_can_work(
         assert await list_offers_for_exposed_key(scene) == (["Renew now"], "Retry now", ["renew"])
 
 
+@pytest.mark.exhaustive
 async def test_exposed_key_without_dns_credentials_leads_to_their_setup(tmp_path, monkeypatch):
     async with open_scene(tmp_path) as scene:
         monkeypatch.setattr(type(scene.harness.state), "is_key_disclosed", lambda *_: True)
@@ -187,6 +190,7 @@ async def test_exposed_key_without_dns_credentials_leads_to_their_setup(tmp_path
         assert await list_offers_for_exposed_key(scene) == (["Set up DNS credentials"], "Set up DNS credentials", [])
 
 
+@pytest.mark.exhaustive
 async def test_renewal_is_not_offered_for_the_csr_of_an_exposed_key(tmp_path, monkeypatch):
     async with open_scene(tmp_path) as scene:
         monkeypatch.setattr(type(scene.harness.state), "is_key_disclosed", lambda *_: True)

@@ -155,6 +155,7 @@ async def test_csv_export_has_all_matches_and_no_formulas() -> None:
         assert next(row for row in rows if row["domain"] == "c.example")["expires"] == "never"
 
 
+@pytest.mark.exhaustive
 async def test_long_exports_are_complete() -> None:
     async with open_api() as api:
         publish_certificates(
@@ -228,6 +229,7 @@ def test_no_cell_is_a_formula_with_any_delimiter(text: str) -> None:
         assert [cell for cell in cells if cell.strip().startswith(sign)] == []
 
 
+@pytest.mark.exhaustive
 async def test_search_finds_key_types_and_fingerprints_in_any_spelling():
     fingerprint = "0a" + "2048" + "c3" * 29
     async with open_api() as api:

@@ -60,6 +60,7 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True, 
     return result.returncode, (result.stderr + result.stdout).splitlines()[-1], (folder / "installed").read_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("installed", "flags", "options", "exit_code", "message"),
     [
@@ -85,6 +86,7 @@ async def test_older_agent_is_upgraded(tmp_path):
     assert result == (0, "The agent was upgraded from 1.9.0+12.gabc123 to 1.10.0.", OFFERED)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("installed", "flags", "exit_code", "version", "message"),
     [

@@ -162,6 +162,7 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
         assert "url=https://outside.test\npin=''\n" in await response.get_data(as_text=True)
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
@@ -222,6 +223,7 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
         assert "no nginx" not in (await admin.get(live)).text
 
 
+@pytest.mark.exhaustive
 async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

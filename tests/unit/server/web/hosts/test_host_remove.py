@@ -28,6 +28,7 @@ def boxes(page: Page, id: str) -> list[Element]:
     return page.id(id).all(class_="check")
 
 
+@pytest.mark.exhaustive
 async def test_only_selected_machine_is_removed_when_names_collide() -> None:
     async with open_api() as api, audited(api):
         for domain in ("a.example", "b.example"):

@@ -40,6 +40,7 @@ async def open_host_page(browser: Browser, name: str) -> Page:
     return await browser.get(link["href"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
@@ -110,6 +111,7 @@ async def test_page_shows_unmanaged_certificates_of_services() -> None:
         assert page.id("unmanaged").one("tbody").text == "<old>.example nginx, port 4430 in 32 days"
 
 
+@pytest.mark.exhaustive
 async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:

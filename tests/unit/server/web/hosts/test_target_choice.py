@@ -85,6 +85,7 @@ def test_laptop_downloads_the_private_root_from_the_pinned_server() -> None:
     assert command.endswith(f"{PIN} -o root.crt https://acme.test/api/v1/issuers/le/root.crt")
 
 
+@pytest.mark.exhaustive
 async def test_tab_answers_for_every_target() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
@@ -104,6 +105,7 @@ async def test_tab_answers_for_every_target() -> None:
                 assert answer.all("pre") or target.limitations
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("word", "target_id"), [("docker", "container"), ("IIS", "simple-acme"), ("synology", "synology")]
 )
@@ -116,6 +118,7 @@ async def test_search_leads_to_a_target(word: str, target_id: str) -> None:
         assert require_target(target_id).name in (await admin.get(link)).text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("target_id", ["laptop", "certbot", "zyxel-gs1900"])
 async def test_add_host_form_leads_to_the_tab_if_there_is_no_command(target_id: str) -> None:
     async with open_api() as api:

@@ -2,6 +2,8 @@
 
 from datetime import timedelta
 
+import pytest
+
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.activity.fetches import USAGE
 from tests.unit.server.acme_server.harness import open_acme_test_server
@@ -21,6 +23,7 @@ async def send_report(api, bearer, host):
     await api.client.post("/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {bearer}"})
 
 
+@pytest.mark.exhaustive
 async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restart():
     async with open_api() as api:
         token, bearer = await api.harness.tokens.create_token(token_params(machine="agent", duration=""))

@@ -29,6 +29,7 @@ CREDENTIALS = {
 ISSUER = {"name": "lab", "ca_dir_url": "https://ca.test/lab", "kid": "key-1", "hmac": SECRET}
 
 
+@pytest.mark.exhaustive
 async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
@@ -22,6 +24,7 @@ def get_url(api):
     return receiver.to
 
 
+@pytest.mark.exhaustive
 async def test_recipients_are_changed_without_retyping_or_showing_the_password():
     microsoft_365 = f"azure://acme@example.com/tenant/client/{PASSWORD}?to=ann@example.com"
     async with open_api() as api:
@@ -50,6 +53,7 @@ async def test_no_recipient_is_saved_in_a_form_that_gets_no_mail():
         assert get_url(api).endswith("&to=o%27neil%2Bacme%40example.com%2Croot%40localhost")
 
 
+@pytest.mark.exhaustive
 async def test_stored_password_is_never_sent_to_a_changed_server(tmp_path):
     async with open_api() as api, serving(api.app) as server:
         await save(api, type="email", url=URL)

@@ -71,6 +71,7 @@ async def test_alerts_without_receiver_are_listed() -> None:
             assert (message in (await browser.get("notifications")).root.text) == unheard
 
 
+@pytest.mark.exhaustive
 async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
     async with open_api() as api:
         browser = await administrator(api)
@@ -110,6 +111,7 @@ async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
         )
 
 
+@pytest.mark.exhaustive
 async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
     async with open_api() as api:
         admin = await administrator(api)

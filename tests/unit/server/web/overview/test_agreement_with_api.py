@@ -31,6 +31,7 @@ async def test_title_calls_only_the_expired_certificate_expired(monkeypatch, cau
         assert page.id("alerts").one("h3").text == alert["title"] == "Expired: a.zone.test (1 more affected)"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("is_renewal", "button"), [(True, "Retry now"), (False, "Edit the request")])
 async def test_failing_credentials_of_a_parent_zone_are_not_the_fix(monkeypatch, is_renewal, button):
     async with open_site(monkeypatch) as site:

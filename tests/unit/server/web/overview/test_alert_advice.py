@@ -161,6 +161,7 @@ async def test_error_response_and_alert_have_the_advice_for_their_reader():
             assert [alert["remedy"] for alert in alerts if alert["certificates"]] == [in_alert]
 
 
+@pytest.mark.exhaustive
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
     async with open_api() as api:
         view, settings, findings = (
@@ -293,6 +294,7 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
                 assert (await view.admin.json()).json["troubles"] == []
 
 
+@pytest.mark.exhaustive
 async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
     node = Node()
     async with open_api(cluster=node) as api:

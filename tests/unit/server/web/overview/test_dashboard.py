@@ -87,6 +87,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
         assert "Cluster Leader: alone 1 node Storage Available" in page.id("system").text
 
 
+@pytest.mark.exhaustive
 async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_count() -> None:
     async with open_api() as api:
         state = api.harness.state
@@ -193,6 +194,7 @@ async def test_outage_banner_names_the_failing_site(error: str) -> None:
         assert "vm serves a wrong certificate" in page.id("alerts").text
 
 
+@pytest.mark.exhaustive
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
     async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
@@ -310,6 +312,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         assert list(alerts_by_title(page)) == ["lb-1 serves 3 old certificates"]
 
 
+@pytest.mark.exhaustive
 async def test_alerts_are_ordered_by_user_impact() -> None:
     async with open_api_with_problems() as api:
         page = await (await administrator(api)).get()
@@ -397,6 +400,7 @@ async def test_page_shows_running_work_and_ca_capacity() -> None:
             assert f"{kind.capitalize()} 60 certificates" in page.id("progress").text
 
 
+@pytest.mark.exhaustive
 async def test_owner_sees_no_data_of_other_owners() -> None:
     async with open_api_with_problems() as api:
         alice = await owner(api, Scope.READ, username="team03")
@@ -414,6 +418,7 @@ async def test_owner_sees_no_data_of_other_owners() -> None:
         assert not [domain for domain in others if domain in page.body or domain in reply.body]
 
 
+@pytest.mark.exhaustive
 async def test_public_mode_shows_everything_without_buttons() -> None:
     async with open_api_with_problems() as api:
         enable_public_read(api.services.settings)

@@ -32,6 +32,7 @@ def report_host(api: Api, probe: ServedCertificateProbe | None) -> None:
     api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
 
 
+@pytest.mark.exhaustive
 async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -30,6 +30,7 @@ def cells(picture: bytes, total: int) -> list[int]:
     return [lines[index % shape.rows * size + half][index // shape.rows * size + half] for index in range(total)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("total", [1, 2, 30, 1999, 2000, 100_000])
 def test_every_certificate_has_a_cell_and_image_stays_small(total: int) -> None:
     colours = [number * 7 % 4 for number in range(total)]

@@ -26,6 +26,7 @@ async def read_page(scene: Scene, address: str, principal: Principal = Principal
     return (await scene.send(principal, "GET", f"/ui/{address}", "", None)).text
 
 
+@pytest.mark.exhaustive
 async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
     async with open_scene(tmp_path) as scene:
         failure = RenewalState(
@@ -109,6 +110,7 @@ async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(
         assert banner.endswith(f">{DOMAIN}")
 
 
+@pytest.mark.exhaustive
 async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_path, monkeypatch):
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")

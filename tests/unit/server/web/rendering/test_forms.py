@@ -35,6 +35,7 @@ async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
         assert (record.labels, record.san, record.days) == ("env=prod", "www.example.com,shop.example.com", 30)
 
 
+@pytest.mark.exhaustive
 async def test_renewal_or_identical_change_is_no_conflict() -> None:
     async with open_with_certificate(labels="env=test") as (api, _):
         alice, admin = await owner(api), await administrator(api)

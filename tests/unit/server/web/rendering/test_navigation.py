@@ -61,6 +61,7 @@ async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
         assert form.id("navigation").one("a", aria_current="page").text == "Settings"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("max_objects", [500, -1], ids=["fresh count", "cached count"])
 async def test_sidebar_and_menu_button_count_the_viewers_alerts(max_objects, monkeypatch) -> None:
     monkeypatch.setattr("acme_manager.server.actions.alerts._MAX_OBJECTS_FOR_FRESH_COUNT", max_objects)

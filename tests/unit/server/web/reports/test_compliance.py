@@ -60,6 +60,7 @@ def read_counts(page: Page, card: str) -> Mapping[str, str]:
     return {row.one("th").text: row.all("td")[0].text for row in rows}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
@@ -189,6 +190,7 @@ async def test_report_includes_unreadable_and_discovered_certificates() -> None:
         assert read_counts(page, "discovered")["Unmanaged"] == "1"
 
 
+@pytest.mark.exhaustive
 async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
     key = rsa.generate_private_key(65537, 1024)
     name = build_x509_name("printer.example.com")

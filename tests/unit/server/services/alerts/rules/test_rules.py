@@ -178,6 +178,7 @@ async def test_anonymous_viewer_gets_no_key_of_a_hidden_obstacle(monkeypatch):
             assert "secret-" not in text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("cause", "has_alert"), [("rate limits", True), ("secret ID", True), ("secret ID", False)])
 async def test_predicted_outage_is_the_same_in_totals_health_forecast_and_alerts(cause, has_alert, monkeypatch):
     async def check_secret_id():

@@ -135,6 +135,7 @@ async def test_acme_client_is_announced_kept_and_readmitted_years_later():
         assert await site.find_alert(token) is None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_same_client", [True, False])
 async def test_acme_client_that_registers_with_another_token_ends_the_alert(is_same_client):
     async with open_site() as site:
@@ -259,6 +260,7 @@ async def test_ended_secret_needs_a_new_token(action, cause):
         assert await site.list_alerts() == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fields", [{"renewable_for": "2y"}, {"machine": "agent", "duration": ""}])
 async def test_agent_that_renews_in_time_raises_no_alert_and_is_not_refused_when_it_stops(fields):
     async with open_site() as site:
