@@ -1,7 +1,7 @@
 """Builds the core: the services that order, store, renew and revoke certificates. Starts nothing.
 
-The core imports no optional feature. A feature calls the core, subscribes to its changes, or implements one of its
-ports: those in `CorePorts`, and the source of directives (state/directives.py).
+The core imports no service of an optional feature. A feature calls the core, subscribes to its changes, or implements
+one of its ports: those in `CorePorts`, and the source of directives (state/directives.py).
 """
 
 from __future__ import annotations
