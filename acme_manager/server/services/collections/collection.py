@@ -208,7 +208,10 @@ class Collection(Generic[T]):
             self.synchronizer.mark_unsaved(key, previous)
 
     async def wait_until_stored(self, keys: Iterable[str]) -> None:
-        """Store the published changes of some entries, together with concurrent callers. Raises OutcomeUnknown."""
+        """Store the published changes of some entries, together with concurrent callers. Raises OutcomeUnknown.
+
+        Services use `write_batch` instead, which also has a failed write retried.
+        """
         if not any(map(self.synchronizer.may_be_unsaved, keys)):
             return
         try:

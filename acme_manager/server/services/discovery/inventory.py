@@ -253,7 +253,12 @@ class DiscoveryInventory:
                     continue
             self._observations.put(key, updated)
         if reporter != ENDPOINT_REPORTER:  # a client may never repeat an acknowledged submission
-            await self._observations.wait_until_stored([*submitted, *removed_keys])
+            await self._store_observations([*submitted, *removed_keys])
+
+    async def _store_observations(self, observation_keys: list[str]) -> None:
+        async with write_batch() as batch:
+            for key in observation_keys:
+                batch.include(self._observations, key)
 
     def _may_replace_observation(self, reporter: str, observation: DiscoveredCertificate) -> bool:
         if observation.reporter == reporter:
