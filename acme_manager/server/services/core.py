@@ -14,11 +14,11 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens
-from acme_manager.server.services.activity.wiring import ActivityServices, make_activity_services
+from acme_manager.server.services.activity.wiring import ActivityServices, build_activity_services
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.subjects import AuditSubjects
-from acme_manager.server.services.audit.wiring import make_audit_log
+from acme_manager.server.services.audit.wiring import build_audit_log
 from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
@@ -26,7 +26,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.impact.holders import MonitoredEndpoints
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
-from acme_manager.server.services.leader.wiring import LeaderServices, make_leader_services
+from acme_manager.server.services.leader.wiring import LeaderServices, build_leader_services
 from acme_manager.server.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.server.services.orders.wiring import OrderServices, build_order_services
 from acme_manager.server.services.renewal.crls import RevocationTimeReader
@@ -73,11 +73,11 @@ class CoreServices:
 
 def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> CoreServices:
     """Create the core, and register its background tasks."""
-    activity = make_activity_services(deps)
+    activity = build_activity_services(deps)
     deps.renewability.has_needed_dns_records = activity.attempts.has_written_dns_records
     host_reports = _build_host_reports(deps)
     audit_subjects = AuditSubjects(deps, ports.clients.get_account_token_id)
-    audit = make_audit_log(deps, audit_subjects)
+    audit = build_audit_log(deps, audit_subjects)
     certificate_audit = CertificateAudit(deps, audit)
     limits = build_limit_services(deps, activity.progress)
     offboarded_users = OffboardedUsers(deps)
@@ -118,7 +118,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         deps, certificates.actions, orders.store, revocation.revoked, limits.budgets, ports.read_revocation_time
     )
     issuer_settings = IssuerSettingsStore(deps)
-    leader = make_leader_services(
+    leader = build_leader_services(
         deps, orders, certificates, tokens, restore_reviews, issuer_settings.apply_as_new_leader
     )
     return CoreServices(

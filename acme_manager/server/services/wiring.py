@@ -24,7 +24,7 @@ from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.wiring import AccessServices, build_access_services
 from acme_manager.server.services.activity.wiring import ActivityServices
-from acme_manager.server.services.alerts.wiring import AlertServices, make_alert_services
+from acme_manager.server.services.alerts.wiring import AlertServices, build_alert_services
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.audit.log import AuditLog
@@ -56,7 +56,7 @@ from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
 from acme_manager.server.services.core import CorePorts, CoreServices, build_core
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
-from acme_manager.server.services.dane.wiring import make_tlsa_monitor
+from acme_manager.server.services.dane.wiring import build_tlsa_monitor
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.discovery.wiring import build_discovery_inventory
@@ -92,12 +92,12 @@ from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.server.services.leader.wiring import LeaderServices
 from acme_manager.server.services.limits.wiring import LimitServices
-from acme_manager.server.services.node_checks.wiring import HealthServices, make_health_services
+from acme_manager.server.services.node_checks.wiring import HealthServices, build_health_services
 from acme_manager.server.services.notifications.notifier import Notifier
 from acme_manager.server.services.notifications.receiver_store import ReceiverStore
 from acme_manager.server.services.notifications.silencer import Silencer
 from acme_manager.server.services.notifications.silences import Silences
-from acme_manager.server.services.notifications.wiring import make_notifier_and_dispatcher
+from acme_manager.server.services.notifications.wiring import build_notifier_and_dispatcher
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
@@ -340,7 +340,7 @@ def make_services(
         private_cas=private_cas,
         discovery=discovery,
         endpoints=build_endpoint_services(deps, endpoints, discovery, private_cas, core.orders.store),
-        tlsa=make_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
+        tlsa=build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
         client_orders=_build_client_orders(deps, core),
         search=build_search_services(deps, core),
     )
@@ -430,7 +430,7 @@ def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source o
     evaluator = HostEvaluator(state=deps.state, reports=core.host_reports, plans=core.renewal.plans, clock=deps.clock)
     host_indexes = build_host_indexes(deps, core.host_reports, evaluator)
     catalogue = build_catalogue_services(deps, core, features.discovery, host_indexes, administration.downloads)
-    health = make_health_services(
+    health = build_health_services(
         deps, core.orders.store, core.activity, storage_health, storage_denial, core.leader.rollbacks.health_results
     )
     hosts = build_host_services(
@@ -447,7 +447,7 @@ def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source o
     )
     dismissed_steps = DismissedChecklistSteps(deps)
     backups = build_backup_services(deps, health.backup, dismissed_steps, core.audit)
-    alerts = make_alert_services(
+    alerts = build_alert_services(
         deps,
         health,
         core,
@@ -474,7 +474,7 @@ def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source o
     receivers = ReceiverStore(deps)
     silences = Silences(deps)
     silencer = Silencer(store=silences, audit=core.audit)
-    notifier = make_notifier_and_dispatcher(deps, alerts, core.renewal.plans, core.audit, receivers, silencer)
+    notifier = build_notifier_and_dispatcher(deps, alerts, core.renewal.plans, core.audit, receivers, silencer)
     installation_size = InstallationSize(deps)
     deps.tasks.on_leader.add_loops(installation_size.record_forever)
     return _MonitoringServices(

@@ -33,7 +33,7 @@ class ActivityServices:
     plain_http: PlainHttpMonitor
 
 
-def make_activity_services(deps: NodeDeps) -> ActivityServices:
+def build_activity_services(deps: NodeDeps) -> ActivityServices:
     """Create the services that record events on this node and on others."""
     context = deps.context
     ring = deps.ring

@@ -44,7 +44,7 @@ class AlertServices:
     recent_counts: ExpiringCache[AlertCount]  # by viewer
 
 
-def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
+def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
     deps: NodeDeps,
     health: HealthServices,
     core: CoreServices,

@@ -11,7 +11,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _PURGE_INTERVAL_SECONDS = 3600.0
 
 
-def make_audit_log(deps: NodeDeps, subjects: AuditSubjects) -> AuditLog:
+def build_audit_log(deps: NodeDeps, subjects: AuditSubjects) -> AuditLog:
     """Create the audit log, and register its background tasks."""
     context = deps.context
     tasks = deps.tasks

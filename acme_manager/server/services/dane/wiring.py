@@ -10,7 +10,7 @@ from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
-def make_tlsa_monitor(
+def build_tlsa_monitor(
     deps: NodeDeps, reports: HostReportRegistry, store: CertificateStore, key_reuse: KeyReusePolicy
 ) -> TlsaMonitor:
     """Create the monitor, and register its worker on the leader."""

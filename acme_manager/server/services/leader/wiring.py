@@ -30,7 +30,7 @@ class LeaderServices:
     rollbacks: StorageRollbackTracker
 
 
-def make_leader_services(
+def build_leader_services(
     deps: NodeDeps,
     orders: OrderServices,
     lifecycle: CertificateServices,

@@ -53,7 +53,7 @@ class HealthServices:
     backup: LastBackupMonitor
 
 
-def make_health_services(
+def build_health_services(
     deps: NodeDeps,
     store: CertificateStore,
     activity: ActivityServices,

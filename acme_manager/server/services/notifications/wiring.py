@@ -24,7 +24,7 @@ _DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 _CLOCK_COMPARISON_SECONDS = 25.0  # the clock monitor needs one run to notice a jump, and another to compare clocks
 
 
-def make_notifier_and_dispatcher(
+def build_notifier_and_dispatcher(
     deps: NodeDeps,
     alerts: AlertServices,
     plans: RenewalPlanner,
