@@ -91,6 +91,7 @@ class _RaftMaintenance:
         self._next_foreign_member_check = 0.0
         self._old_secret = node.keys.previous  # while it is to be retired
         self._next_key_check = self._next_disk_handover = 0.0
+        self._certificate_checked_at_index: int | None = None
         self._next_member_refresh = 0.0
         self._address_problem = ""
         self._recorded_voters = ""
@@ -175,7 +176,7 @@ class _RaftMaintenance:
                 await self._change_raft_membership(change, server_id)
             if trio.current_time() > self._next_key_check:
                 self._next_key_check = trio.current_time() + _KEY_CHECK_INTERVAL_SECONDS
-                await replace_raft_certificate(self.bao.admin_client, self.node.keys.raft)
+                await self._check_raft_certificate(state)
                 if len(servers) > 1 and await has_clock_changed_since_election(self.bao.admin_client):
                     _log.warning(
                         "the clock was corrected, so other nodes reject this node's storage certificate; handing "
@@ -189,6 +190,13 @@ class _RaftMaintenance:
         else:
             self._recorded_voters = ""  # another leader may change the record
         return membership
+
+    async def _check_raft_certificate(self, state: RaftState) -> None:
+        """Replace OpenBao's own Raft certificate. Only a write changes the certificate, so idle storage is not read."""
+        applied_index = max(server.last_index for server in state.servers.values())
+        if applied_index != self._certificate_checked_at_index:
+            await replace_raft_certificate(self.bao.admin_client, self.node.keys.raft)
+            self._certificate_checked_at_index = applied_index
 
     async def _wait_for_next_check(self, state: RaftState | None) -> None:
         """Wait between two checks. A healthy single node waits longer, unless a health check of OpenBao fails."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.storage.errors import VaultNoResponseError
@@ -86,6 +88,16 @@ async def test_node_stops_being_the_only_member_before_another_member_can_be_pro
         with pytest.raises(VaultNoResponseError):
             await loop._maintain_with_leader(state)
         assert supervisor.is_only_member() == (letters == "L")
+
+
+async def test_raft_certificate_is_checked_again_only_after_a_write_or_a_failure(loop, monkeypatch):
+    replace_certificate = AsyncMock(side_effect=[VaultNoResponseError("silent"), None, None])
+    monkeypatch.setattr(maintenance, "replace_raft_certificate", replace_certificate)
+    (server,) = build_servers("L")
+    for last_index, expected_checks in ((5, 1), (5, 2), (5, 2), (6, 3), (6, 3)):
+        with suppress(VaultNoResponseError):
+            await loop._check_raft_certificate(RaftState(servers={server.id: replace(server, last_index=last_index)}))
+        assert replace_certificate.await_count == expected_checks
 
 
 async def test_voters_are_recorded_after_each_change_or_failure(loop):
