@@ -66,10 +66,15 @@ SERVER_APPROLE = "manager"
 ADMIN_APPROLE = "keeper"
 _MAX_REQUEST_DURATION = "1h"  # a large snapshot may be restored over a slow connection
 MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
-POLICY_REVISION = 6  # raise it with every change to a policy: `upgrade_role_policies` brings it to storage that exists
+POLICY_REVISION = 7  # raise it with every change to a policy: `upgrade_role_policies` brings it to storage that exists
+# The policy `default` contains templates, so OpenBao would parse that policy again for every request.
+_NO_DEFAULT_POLICY = "token_no_default_policy"
 
 
-_PRIVATE_CA_POLICY = """
+_ADDITIONAL_SERVER_POLICY = """
+# Check a permission without causing a denial (storage/client.py).
+path "sys/capabilities-self" { capabilities = ["update"] }
+
 # The private CA (services/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
@@ -254,7 +259,7 @@ def build_role_policies(dev_options: DevModeOptions | None = None) -> Mapping[st
     """
     here = resources.files("acme_manager.server.embedded_storage")
     admin_policy = here.joinpath("keeper-policy.hcl").read_text() + (dev_options.admin_policy if dev_options else "")
-    server_policy = here.joinpath("vault-policy.hcl").read_text() + _PRIVATE_CA_POLICY
+    server_policy = here.joinpath("vault-policy.hcl").read_text() + _ADDITIONAL_SERVER_POLICY
     return {
         role: f"# revision {POLICY_REVISION}\n{text}"
         for role, text in ((SERVER_APPROLE, server_policy), (ADMIN_APPROLE, admin_policy))
@@ -287,7 +292,9 @@ def _build_approle_requests(name: str, policy: str, ids: AppRole) -> list[Mappin
     role = f"auth/{APPROLE}/role/{name}"
     return [
         make_initialize_request(f"sys/policies/acl/{name}", {"policy": policy}),
-        make_initialize_request(role, {"token_policies": [name], "token_ttl": "1h", "token_max_ttl": "24h"}),
+        make_initialize_request(
+            role, {"token_policies": [name], _NO_DEFAULT_POLICY: True, "token_ttl": "1h", "token_max_ttl": "24h"}
+        ),
         make_initialize_request(f"{role}/role-id", {"role_id": ids.role_id}),
         make_initialize_request(f"{role}/custom-secret-id", {"secret_id": ids.secret_id}),
     ]
@@ -308,6 +315,10 @@ async def upgrade_role_policies(admin_client: BaoAdminClient, dev_options: DevMo
         revision = _REVISION.match(stored)
         if revision is None or int(revision[1]) < POLICY_REVISION:
             await admin_client.send_request("POST", f"sys/policies/acl/{role}", {"policy": policy})
+    for role in (SERVER_APPROLE, ADMIN_APPROLE):  # last, because only the updated policies suffice without `default`
+        path = f"auth/{APPROLE}/role/{role}"
+        if not (await admin_client.send_request("GET", path))["data"][_NO_DEFAULT_POLICY]:
+            await admin_client.send_request("POST", path, {_NO_DEFAULT_POLICY: True})
 
 
 async def retire_old_secret(

@@ -52,6 +52,22 @@ from tests.support.program import free_port
 EARLIER = Path(__file__).parents[2] / "data" / "embedded-storage-10.zip"
 
 
+async def assert_roles_need_no_default_policy(folder: Path) -> None:
+    secret = StorageSecret(bytes(32))
+    keeper, manager = (
+        BaoAdminClient(VaultConfig.for_embedded_storage(folder / "api.sock", role, secret.secret_id(role)))
+        for role in ("keeper", "manager")
+    )
+    async with keeper, manager:
+        for role in ("keeper", "manager"):
+            settings = (await keeper.send_request("GET", f"auth/approle/role/{role}"))["data"]
+            assert settings["token_no_default_policy"]
+            assert (settings["token_policies"], settings["token_ttl"]) == ([role], 3600)
+        assert (await manager.send_request("POST", "auth/token/renew-self"))["auth"]["policies"] == ["manager"]
+        response = await manager.send_request("POST", "sys/capabilities-self", {"paths": ["pki/issuers"]})
+        assert "read" in response["data"]["pki/issuers"]
+
+
 async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path) -> None:
     folder = tmp_path / ("a long name that no socket's address could have " * 3)
     config = build_config(folder, StorageSecret(bytes(32)), free_port())
@@ -150,6 +166,8 @@ async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_t
         ):
             await eventually(partial(is_upgraded_storage_usable, storage))
             assert supervisor is not None
+            await supervisor.usable.wait()
+            await assert_roles_need_no_default_policy(folder)
             assert f"remove {folder}/data/open-copies" in str((await supervisor.check_health())["storage copies"])
             assert not [*folder.glob("*.key"), *folder.glob("*.pem"), *folder.glob("*.json")]
             assert b"PRIVATE KEY" not in everything_in(folder)
@@ -241,5 +259,6 @@ async def test_storage_of_an_older_release_gets_its_policies(tmp_path: Path) -> 
         keeper = BaoAdminClient(VaultConfig.for_embedded_storage(tmp_path / "api.sock", "keeper", secret_id))
         async with open_test_storage(config), keeper:
             assert "secret/data/certificates" in (await keeper.send_request("GET", path))["data"]["policy"]
+            await assert_roles_need_no_default_policy(tmp_path)
             if change:
                 await keeper.send_request("POST", path, change)
