@@ -114,8 +114,10 @@ class SeedResolver:
     async def resolve_addresses(self, seeds: Iterable[Seed]) -> list[Address]:
         """Return all addresses that can be found within a bounded time, without duplicates. Never raises."""
         resolved: dict[Address, None] = {}
+        unanswered: list[Seed] = []
 
         async def resolve_seed(seed: Seed) -> None:
+            unanswered.append(seed)
             try:
                 if seed.lookup is SeedLookup.LITERAL:
                     resolved[seed.host, seed.port] = None
@@ -130,25 +132,25 @@ class SeedResolver:
                         target = Seed(SeedLookup.HOST, srv_record.target.to_text(omit_final_dot=True), srv_record.port)
                         nursery.start_soon(resolve_seed, target)
             except (OSError, UnicodeError, dns.exception.DNSException) as error:
-                message = str(error) or type(error).__name__
-                if seed.expected and self._last_errors.get(seed) != message:
-                    _log.warning(
-                        "can't resolve the address of a node to join; check -ring.join-members and DNS",
-                        member=str(seed),
-                        error=message,
-                    )
-                self._last_errors[seed] = message
+                self._record_failure(seed, str(error) or type(error).__name__)
             else:
                 self._last_errors.pop(seed, None)
+            unanswered.remove(seed)
 
-        with trio.move_on_after(_RESOLVE_TIMEOUT_SECONDS) as scope:
+        with trio.move_on_after(_RESOLVE_TIMEOUT_SECONDS):
             async with trio.open_nursery() as nursery:
                 for seed in seeds:
                     nursery.start_soon(resolve_seed, seed)
-        if scope.cancelled_caught:
-            _log.warning(
-                "resolving the addresses of the nodes to join timed out; continuing with the addresses found so far. "
-                "Check -ring.join-members and DNS",
-                seconds=_RESOLVE_TIMEOUT_SECONDS,
-            )
+        for seed in unanswered:
+            self._record_failure(seed, f"no response within {_RESOLVE_TIMEOUT_SECONDS:g} s")
         return [address for address in resolved if ipaddress.ip_address(address[0]).version == self._ip_version]
+
+    def _record_failure(self, seed: Seed, message: str) -> None:
+        """Log a failed lookup, unless the seed is a guess or its previous lookup failed in the same way."""
+        if seed.expected and self._last_errors.get(seed) != message:
+            _log.warning(
+                "can't resolve the address of a node to join; check -ring.join-members and DNS",
+                member=str(seed),
+                error=message,
+            )
+        self._last_errors[seed] = message

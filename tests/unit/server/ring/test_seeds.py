@@ -247,6 +247,21 @@ async def test_unresponsive_dns_server_times_out(
     assert trio.current_time() - before == pytest.approx(5.0)
 
 
+async def test_timeout_is_logged_once_and_only_for_configured_names(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
+    async def never_answer(*_: object, **__: object) -> None:
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", never_answer)
+    seeds = [parse_seed("slow:1"), parse_seed("127.0.0.2:2"), *guess_seeds_from_node_names(["node2"], 2)]
+    resolver = SeedResolver("127.0.0.1")
+    with structlog.testing.capture_logs() as logs:
+        for _ in range(2):
+            await resolver.resolve_addresses(seeds)
+    assert [(log.get("member"), log.get("error")) for log in logs] == [("dns+slow:1", "no response within 5 s")]
+
+
 async def test_an_srv_name_without_records_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def resolve(*_: object, **__: object) -> None:
         raise dns.resolver.NXDOMAIN
