@@ -294,7 +294,7 @@ def _describe_connection_error(error: Exception, unknown_ca_advice: str = "") ->
         )
     tls_error = next((cause for cause in iter_error_chain(error) if isinstance(cause, ssl.SSLError)), None)
     if any(isinstance(cause, FileNotFoundError) for cause in iter_error_chain(error)):  # the socket of embedded storage
-        return "is not running; start the ACME Manager server, which starts it"
+        return "is not running; a running ACME Manager server starts it automatically, and logs why if that fails"
     match error:
         case _ if tls_error is not None:
             return f"can't be trusted: TLS failed ({tls_error})"
