@@ -36,6 +36,7 @@ ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
 INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
 ACME_ACCOUNT_ACTOR_PREFIX = "ACME account "  # followed by the ID, and optionally the program
 INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
+CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
 MAX_AUDIT_TEXT_CHARACTERS = 256
 MAX_NAMES_CHARACTERS = 2048
 _MAX_DETAIL_CHARACTERS = 2048

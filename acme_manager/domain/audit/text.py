@@ -11,6 +11,7 @@ from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION, WIT
 from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
 from acme_manager.domain.audit.entries import (
     ACME_ACCOUNT_ACTOR_PREFIX,
+    CLIENT_DISCONNECTED_STATUS,
     SYSTEM_ACTOR,
     AuditRecord,
     format_actor_name,
@@ -135,7 +136,7 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
     """Return the severity and the label of an entry's result."""
     if entry.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
         return Severity.BAD, "Denied"
-    if entry.has_unknown_outcome:
+    if entry.has_unknown_outcome or entry.status == CLIENT_DISCONNECTED_STATUS:
         return Severity.WARN, "Unknown"
     if entry.refused:
         return Severity.BAD, "Rejected" if entry.status < HTTPStatus.INTERNAL_SERVER_ERROR else "Failed"

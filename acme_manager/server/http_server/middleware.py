@@ -17,7 +17,7 @@ from acme_manager.common.errors import NotAuthenticated
 from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.audit.actions import DENIED_READ_ACTION, REFUSED_TOKEN_ACTION, WRONG_API_KEY_ACTION
-from acme_manager.domain.audit.entries import INVALID_TOKEN_ACTOR_PREFIX, AuditRecord
+from acme_manager.domain.audit.entries import CLIENT_DISCONNECTED_STATUS, INVALID_TOKEN_ACTOR_PREFIX, AuditRecord
 from acme_manager.domain.audit.subjects import AuditSubject, build_requested_subject
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -43,7 +43,6 @@ _log = structlog.get_logger(__name__)
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._:/+=-]{1,128}")
 _KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE"})
 _MONITORING_PATHS = frozenset({"/health", "/ready", "/ready/rollout", "/metrics"})
-_CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
 _MAX_LOGGED_CHARACTERS = 512
 
 _WRITE_METHODS = frozenset({"POST", "PUT", "PATCH", "DELETE"})
@@ -95,7 +94,7 @@ class RequestLogAndMetrics:
 
     def record_request(self, request: ApiRequest, response: Response | None, duration_seconds: float) -> None:
         """Log and count a request. Without a response, its caller disconnected or the server stopped first."""
-        status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+        status = CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
         method = request.method if request.method in _KNOWN_METHODS else "OTHER"
         duration_seconds = max(0.0, duration_seconds - request.long_poll_seconds)
         path = format_route_pattern(request.url_rule.rule) if request.url_rule else "/"
@@ -191,7 +190,7 @@ def begin_audited_change(services: Services, request: ApiRequest, view: object) 
 
 
 def _write_audit_entry(services: Services, request: ApiRequest, view: object, response: Response | None) -> None:
-    status = _CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
+    status = CLIENT_DISCONNECTED_STATUS if response is None else response.status_code
     entry = _build_audit_entry(services, request, view, status)
     change = request.audited_change
     if change is not None:
@@ -220,7 +219,7 @@ def _build_audit_entry(services: Services, request: ApiRequest, view: object, st
         return None  # the node that a request was forwarded to records it
     if not (request.actor or refused_token_id or services.cluster.is_leader() or action == WRONG_API_KEY_ACTION):
         return None  # without a leader, nothing was done
-    is_disconnected = status == _CLIENT_DISCONNECTED_STATUS
+    is_disconnected = status == CLIENT_DISCONNECTED_STATUS
     if request.continues_after_response:
         status = HTTPStatus.ACCEPTED.value
     if status == HTTPStatus.OK and request.failure and not request.audit_detail:

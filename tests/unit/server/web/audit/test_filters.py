@@ -90,3 +90,11 @@ async def test_export_link_keeps_the_exact_period_of_the_page() -> None:
             export = next(link["href"] for link in page.root.all("a") if link["href"].startswith("audit-csv"))
             rows = csv.DictReader(io.StringIO((await admin.get(export)).body))
             assert [row["action"] for row in rows] == ["audit.verify"]
+
+
+async def test_request_whose_client_disconnected_is_not_shown_as_rejected() -> None:
+    async with open_api() as api, audited(api):
+        for actor, status in (("oidc anna", 499), ("oidc ben", 409)):
+            api.harness.audit.record_action(actor=actor, action="token.rotate", subject=None, status=status)
+        results = {entry["actor_name"]: entry["result"] for entry in await entries(api)}
+        assert results == {"anna": "Unknown", "ben": "Rejected"}
