@@ -65,7 +65,7 @@ from acme_manager.server.services.certificates.reading import CertificateReader
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.records import OrderRecord
-from acme_manager.server.services.orders.request import OrderRequest
+from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.validation import (
     check_certificate_params,
@@ -602,7 +602,7 @@ class CertificateService(CertificateReader):
 
         Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
         """
-        request = OrderRequest(
+        request = IssuanceRequest(
             certificate=requested,
             reason=reason,
             revoke=revoke,
@@ -658,7 +658,7 @@ class CertificateService(CertificateReader):
         requested = record.certificate
         revoke = record.revoke
         reason = "resumed after a restart or a change of leader"
-        work = partial(self._issuing.issue, OrderRequest(certificate=requested, revoke=revoke, reason=reason))
+        work = partial(self._issuing.issue, IssuanceRequest(certificate=requested, revoke=revoke, reason=reason))
         self._deps.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
 
     async def _update_metadata(

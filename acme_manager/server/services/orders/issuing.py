@@ -33,7 +33,7 @@ from acme_manager.server.services.audit.context import (
 from acme_manager.server.services.orders.acceptance import AcceptedChain
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.preparation import OrderPreparer
-from acme_manager.server.services.orders.request import OrderRequest
+from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.orders.runner import OrderRunner
 from acme_manager.server.services.orders.writer import IssuedCertificateWriter
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -54,7 +54,7 @@ class IssuanceService:
     audit: CertificateAudit
     attempts: IssuanceAttemptLog
 
-    async def issue(self, request: OrderRequest, job: Job[StoredCertificate]) -> StoredCertificate:
+    async def issue(self, request: IssuanceRequest, job: Job[StoredCertificate]) -> StoredCertificate:
         """Obtain and store a certificate. Then revoke the certificate that it replaces, if requested.
 
         Raises the errors of the steps of ports.Issuer, and StorageUnavailable as long as nothing has been issued.
@@ -89,7 +89,7 @@ class IssuanceService:
 
 
 def _log_issuance(
-    request: OrderRequest, issuer: str, accepted: AcceptedChain, stored: StoredCertificate, seconds: float
+    request: IssuanceRequest, issuer: str, accepted: AcceptedChain, stored: StoredCertificate, seconds: float
 ) -> None:
     key = request.certificate.id.key
     _log.info(

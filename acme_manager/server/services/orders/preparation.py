@@ -23,7 +23,7 @@ from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
-from acme_manager.server.services.orders.request import OrderRequest
+from acme_manager.server.services.orders.request import IssuanceRequest
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -50,7 +50,7 @@ class OrderPreparer:
         )
 
     async def prepare(
-        self, request: OrderRequest, current: StoredCertificate | None, version: int
+        self, request: IssuanceRequest, current: StoredCertificate | None, version: int
     ) -> OrderRecord | StoredCertificate:
         """Return the record of the order to run, or the certificate if an interrupted order has already stored it."""
         requested = request.certificate
@@ -103,7 +103,7 @@ class OrderPreparer:
         return None
 
     async def _create_order_record(
-        self, requested: Certificate, current: StoredCertificate | None, version: int, request: OrderRequest
+        self, requested: Certificate, current: StoredCertificate | None, version: int, request: IssuanceRequest
     ) -> OrderRecord:
         csr = parse_csr(requested.csr).der if requested.csr else b""
         private_key = ""

@@ -9,7 +9,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.versions.model import FlawKind
 
 
-class OrderRequest(msgspec.Struct, frozen=True, kw_only=True):
+class IssuanceRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A validated request for a certificate, with the state against which it was validated."""
 
     certificate: Certificate

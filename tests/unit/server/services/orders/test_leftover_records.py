@@ -17,6 +17,7 @@ from acme_manager.common.ports.issuance import PlacedOrder
 from acme_manager.server.dns.challenge import parse_txt_challenge_record
 from acme_manager.server.dns.propagation import DnsPropagationChecker
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.orders.request import IssuanceRequest
 from tests.fakes.zones import ServedLookup
 from tests.unit.server.dns.samples import challenge_records
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
@@ -144,7 +145,7 @@ async def test_records_of_an_interrupted_order_are_tracked_after_its_issuer_was_
         await orders.write(OrderRecord(certificate=requested, csr=b"csr", expected=0, order=order))
         if is_resumed:
             with pytest.raises(InvalidRequest, match="deleted"):
-                await harness.issuing.issue(requested, Mock(), reason="resumed")
+                await harness.issuing.issue(IssuanceRequest(certificate=requested, reason="resumed"), Mock())
         else:
             await orders.withdraw(requested.id)
         await orders.orphaned_txt_records.save()
