@@ -84,7 +84,7 @@ class _Program:
                     self._declare_members(name, node, scope)
                 case ast.AnnAssign(target=ast.Name(id=name)):
                     self._types[f"{owner}.{name}"] = self.infer_type(node.annotation, scope)
-                    if node.value is None:
+                    if not _is_created_by_default(node.value):
                         self._received.add(f"{owner}.{name}")
                 case ast.FunctionDef(name="__init__"):
                     self._declare_attributes(owner, node, self.build_function_scope(node, scope))
@@ -95,11 +95,17 @@ class _Program:
 
     def _declare_attributes(self, owner: str, constructor: Function, scope: Scope) -> None:
         for statement in constructor.body:
-            if not isinstance(statement, ast.Assign):
+            if isinstance(statement, ast.Assign):
+                targets = statement.targets
+                declared_type = self.infer_type(statement.value, scope)
+            elif isinstance(statement, ast.AnnAssign):
+                targets = [statement.target]
+                declared_type = self.infer_type(statement.annotation, scope)
+            else:
                 continue
-            for target in statement.targets:
+            for target in targets:
                 if isinstance(target, ast.Attribute) and _is_self(target.value):
-                    self._types[f"{owner}.{target.attr}"] = self.infer_type(statement.value, scope)
+                    self._types[f"{owner}.{target.attr}"] = declared_type
                     if isinstance(statement.value, ast.Name | ast.Attribute):
                         self._received.add(f"{owner}.{target.attr}")
 
@@ -117,6 +123,16 @@ def _is_self(node: ast.expr) -> bool:
     return isinstance(node, ast.Name) and node.id == "self"
 
 
+def _is_created_by_default(default: ast.expr | None) -> bool:
+    """Return True if a class creates the value of a field itself, given the right side of the field's declaration."""
+    if not isinstance(default, ast.Call):
+        return False
+    if ast.unparse(default.func) != "attrs.field":
+        return True
+    options = {keyword.arg: keyword.value for keyword in default.keywords}
+    return "factory" in options or "init" in options or _is_created_by_default(options.get("default"))
+
+
 def _is_service(definition: ast.ClassDef) -> bool:
     methods = {node.name for node in definition.body if isinstance(node, Function)}
     if not methods or definition.name.endswith(_BUNDLE_SUFFIXES):
@@ -126,13 +142,15 @@ def _is_service(definition: ast.ClassDef) -> bool:
     return "__init__" in methods or any("eq=False" in ast.unparse(node) for node in definition.decorator_list)
 
 
-def _build_module_scope(name: str, module: ast.Module) -> Scope:
+def _build_module_scope(name: str, module: ast.Module | ast.If) -> Scope:
     scope = {}
     for node in module.body:
         if isinstance(node, ast.ImportFrom):
             scope.update({alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names})
         elif isinstance(node, ast.ClassDef | Function):
             scope[node.name] = f"{name}.{node.name}"
+        elif isinstance(node, ast.If):  # such as `if TYPE_CHECKING`
+            scope.update(_build_module_scope(name, node))
     return scope
 
 
@@ -148,7 +166,7 @@ def _iter_reaches(program: _Program, node: ast.AST, scope: Scope) -> Iterator[as
     for child in ast.iter_child_nodes(node):
         yield from _iter_reaches(program, child, scope)
     match node:
-        case ast.Assign(targets=[ast.Name(id=name)], value=source):
+        case ast.Assign(targets=[ast.Name(id=name)], value=source) | ast.NamedExpr(ast.Name(id=name), source):
             scope[name] = program.infer_type(source, scope)
         case ast.AnnAssign(target=ast.Name(id=name), annotation=source):
             scope[name] = program.infer_type(source, scope)

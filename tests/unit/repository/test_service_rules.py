@@ -13,6 +13,7 @@ class Store:
 class Issuer:
     def __init__(self, store: Store, name: str):
         self.store = store
+        self.annotated: Store = store
         self.name = name
         self.cache = Store()
 
@@ -23,6 +24,10 @@ class Issuer:
 @attrs.frozen(eq=False)
 class Renewer:
     issuer: Issuer
+    with_options: Store = attrs.field(repr=False)
+    optional: Store | None = None
+    cache: Store = attrs.field(factory=Store)
+    index: Store = attrs.field(default=attrs.Factory(Store))
 
     def renew(self): ...
 
@@ -36,13 +41,17 @@ def current_services() -> OrderServices: ...
 CALLER = """
 from acme_manager.server.services.orders import Issuer, current_services
 
+if TYPE_CHECKING:
+    from acme_manager.server.services.orders import Renewer
+
 class Caller:
     def __init__(self, issuer: Issuer):
         self._issuer = issuer
 
-    def call(self, optional: Issuer | None):
+    def call(self, optional: Issuer | None, renewer: Renewer):
         local = current_services().issuer
-        return {}
+        if assigned := optional:
+            return {}
 """
 
 
@@ -53,12 +62,26 @@ def check(expression: str) -> list[str]:
 
 @pytest.mark.parametrize(
     "expression",
-    ["self._issuer.store", "optional.store", "local.store", "local.same_store", "current_services().renewer.issuer"],
+    [
+        "self._issuer.store",
+        "optional.store",
+        "local.store",
+        "local.same_store",
+        "current_services().renewer.issuer",
+        "local.annotated",
+        "assigned.store",
+        "renewer.issuer",
+        "renewer.with_options",
+        "renewer.optional",
+    ],
 )
 def test_collaborator_of_another_service_is_reported(expression: str) -> None:
-    assert check(expression) == [f"caller.py:10: {expression}"]
+    assert check(expression) == [f"caller.py:14: {expression}"]
 
 
-@pytest.mark.parametrize("expression", ["self._issuer", "current_services().renewer", "local.name", "local.cache"])
+@pytest.mark.parametrize(
+    "expression",
+    ["self._issuer", "current_services().renewer", "local.name", "local.cache", "renewer.cache", "renewer.index"],
+)
 def test_bundles_values_and_owned_parts_are_allowed(expression: str) -> None:
     assert check(expression) == []
