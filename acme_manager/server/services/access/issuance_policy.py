@@ -207,7 +207,7 @@ class CertificateAuthorizer:
         """Return the issuer that gets the order, and the names that the certificate doesn't have from it yet."""
         if existing is None:
             return requested.next_issuer, requested.identifiers
-        current_issuer = self.deps.state.directives.get_requirements(existing).move_to or existing.next_issuer
+        current_issuer = self.deps.state.get_renewal_issuer(existing)
         if requested.issuer not in {existing.issuer, current_issuer}:
             return requested.issuer, requested.identifiers
         held = set(existing.identifiers)
