@@ -146,16 +146,20 @@ async def compare_with_server(server: Server, agent: Agent, faults: Sequence[Fau
 
 
 async def compare_with_status_command(agent: Agent, faults: Sequence[Fault]) -> list[str]:
+    """Return the disagreements. A command whose probes were incomplete, as on an overloaded machine, is repeated."""
     for _ in range(MAX_RUNS_UNTIL_AGREEMENT):
         status = await agent.run("status", "-json", "-client.pull-only")
         assert status.stdout, status
-        if b"answered too slowly" not in status.stdout:  # on an overloaded machine, the time for probes can end
+        shown = {}
+        for row in json.loads(status.stdout):
+            levels = LEVELS_BY_VERIFICATION.get(row["verification"], PROBLEM_LEVELS)
+            shown[row["certificate"]] = Shown(levels, row["served"] or "; ".join(row.get("not_verified") or ()))
+        disagreements = list(find_disagreements(faults, shown))
+        has_unverified = any(certificate.levels == {"not_verified"} for certificate in shown.values())
+        is_incomplete = has_unverified or b"answered too slowly" in status.stdout
+        if not (disagreements and is_incomplete):
             break
-    shown = {
-        row["certificate"]: Shown(LEVELS_BY_VERIFICATION.get(row["verification"], PROBLEM_LEVELS), row["served"])
-        for row in json.loads(status.stdout)
-    }
-    return [f"status: {disagreement}" for disagreement in find_disagreements(faults, shown)]
+    return [f"status: {disagreement}" for disagreement in disagreements]
 
 
 async def compare_with_interfaces(server: Server, agent: Agent, faults: Sequence[Fault]) -> list[str]:
