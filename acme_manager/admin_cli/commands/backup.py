@@ -34,7 +34,7 @@ def show_backups(session: Session) -> None:
     print_fields(
         [
             ("Backups", backups["description"]),
-            ("Last backup", format_time_with_distance(backups["last_backup_at"]) or "never"),
+            ("Last scheduled backup", format_time_with_distance(backups["last_backup_at"]) or "never"),
             ("Recipients", backups["recipients"]),
         ]
     )

@@ -121,7 +121,7 @@ async def test_sole_owner_is_never_needed_or_mentioned(tmp_path):
                 return result.stdout
 
             await run("get-started")
-            await run("backup show")
+            assert "Last scheduled backup:" in await run("backup show")
             assert "Issued www.example.com," in await run("certificate request www.example.com --issuer test")
             csr = await run("certificate csr shop.example.com")
             assert await run("certificate csr shop.example.com") == csr

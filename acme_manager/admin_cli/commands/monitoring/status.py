@@ -61,7 +61,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Cluster", describe_cluster_health(summary["cluster"])),
             ("Health", _describe_health_totals(summary.get("health"))),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
-            ("Last backup", _describe_last_backup(summary.get("backups"))),
+            ("Last scheduled backup", _describe_last_backup(summary.get("backups"))),
             ("Running orders", [format_id(order["certificate"]["id"]) for order in summary["running_orders"]]),
             ("Bulk operations", operations),
             ("Outage", _describe_outage(summary["outage"], summary["at"])),
