@@ -175,7 +175,8 @@ def _resolve_api_token(flags: AgentFlags, environ: Mapping[str, str]) -> tuple[s
     if flags.token_file and (not has_credential or (os.access(file, os.R_OK) and file.stat().st_size > 0)):
         token = _read_token_file("-client.token-file", file)
         return token, (
-            f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it"
+            f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it. "
+            "If an install command set up this host, run a new command from `acme-manager host add CERTIFICATE` instead"
         )
     if credential is not None and has_credential:
         token = _read_token_file("CREDENTIALS_DIRECTORY", credential)

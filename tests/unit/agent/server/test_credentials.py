@@ -278,6 +278,11 @@ def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], e
     assert [error.where for error in caught.value.validation_errors] == ["-client.tls-pinned-key"]
 
 
+def test_advice_for_a_refused_token_file_covers_enrolled_hosts(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text(TOKEN)
+    assert "acme-manager host add" in read(token_file=str(tmp_path / "token")).token_advice
+
+
 def test_unit_token_file_is_reread_with_the_credential_copy_as_fallback(tmp_path: Path) -> None:
     copied, file = encode_bearer_token("id", "copied"), tmp_path / "token"
     (tmp_path / TOKEN_CREDENTIAL_NAME).write_text(copied)
