@@ -58,6 +58,7 @@ from acme_manager.server.services.hosts.status.texts import (
     append_probe_errors,
     describe_deployment_problems,
     describe_fixes,
+    describe_unverified_reasons,
     format_faults,
     get_general_advice,
 )
@@ -361,7 +362,8 @@ def _build_crl_alert(group: _HostGroup) -> Alert:
 
 def _build_unverifiable_alert(group: _HostGroup) -> Alert:
     page = _build_group_url(group, _UNVERIFIED_SEARCH_TERM)
-    return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), page=page)
+    reasons = describe_unverified_reasons(group.hosts)
+    return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), reason=reasons, page=page)
 
 
 _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {

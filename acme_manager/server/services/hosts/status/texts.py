@@ -85,11 +85,23 @@ def get_general_advice(hosts: Sequence[HostStatus]) -> str:
 def format_faults(
     hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[ServiceFault | ManualStep]]
 ) -> str:
-    """Return a line for each selected fault or step. A line names its hosts, unless it applies to all hosts."""
+    """Return a line for each selected fault or step."""
+    return _format_host_messages(hosts, lambda host: (fault.message for fault in select(host)))
+
+
+def describe_unverified_reasons(hosts: Sequence[HostStatus]) -> str:
+    """Return a line for each reason that the agents give for an unverified deployment."""
+    return _format_host_messages(
+        hosts, lambda host: (deployment.installed.unseen for deployment in host.unverifiable_certificates)
+    )
+
+
+def _format_host_messages(hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[str]]) -> str:
+    """Return a line for each selected message. A line names its hosts, unless it applies to all hosts."""
     hosts_by_line = dict[str, set[str]]()
     for host in hosts:
-        for fault in select(host):
-            hosts_by_line.setdefault(fault.message, set()).add(host.name)
+        for message in select(host):
+            hosts_by_line.setdefault(message, set()).add(host.name)
     return format_lines(
         line if len(names) == len(hosts) else f"{format_truncated_name_list(sorted(names))}: {line}"
         for line, names in hosts_by_line.items()

@@ -115,6 +115,15 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
+async def test_unverified_alert_has_the_reason_of_each_host(shelf: CatalogueSetup) -> None:
+    shelf.keep(certificate("a.example", age=0))
+    shelf.report("alice", "web-1", attrs.evolve(has("a.example"), unseen="no site serves the certificate"))
+    shelf.report("alice", "web-2", attrs.evolve(has("a.example"), unseen="verification timed out"))
+    (alert,) = await compute_host_alerts(await shelf.list_hosts())
+    assert "web-1: no site serves the certificate." in alert.detail
+    assert "web-2: verification timed out." in alert.detail
+
+
 @pytest.mark.parametrize("kind", ["certificate", "imported certificate than this host"])  # the second is from 0.2.0
 async def test_version_that_an_agent_refuses_is_not_called_deploying(shelf: CatalogueSetup, kind: str) -> None:
     shelf.keep(certificate("a.example", age=0), certificate("b.example", age=0))
