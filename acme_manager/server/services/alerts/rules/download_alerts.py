@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from acme_manager.common.util.concurrency import CooperativeIterator
-from acme_manager.domain.alerts.problem import Fix, Problem
-from acme_manager.domain.alerts.visibility import Subject
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
+from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
@@ -42,4 +46,14 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
         escalated_at=status.reminded_since if status.state is CopyState.REVOKED else None,
         fix=Fix(build_certificate_page_url(certificate.id, tab="deployments"), "View copies"),
         facts=status,
+        describe=_describe,
     )
+
+
+def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+    """Return the text. A receiver also gets the first lapse as the planned end, because a lapse resolves nothing."""
+    alert = describe_from_runbook(problems, reader)
+    if not reader.is_receiver:
+        return alert
+    key_copies = (status.deployment.key_copy for status in select_facts(problems, DownloadStatus))
+    return replace(alert, until=min(key_copy.lapses_at for key_copy in key_copies if key_copy))

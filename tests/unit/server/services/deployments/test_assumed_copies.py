@@ -37,6 +37,23 @@ async def test_person_is_told_once_and_the_copy_lapses():
         site.wait(days=5)
         assert await site.list_places() == {}
         assert await site.send("GET", "alerts") == []
+        assert await site.notify() == [], "nobody has replaced the copy, so nothing is resolved"
+
+
+@pytest.mark.exhaustive
+async def test_replacement_of_an_expired_copy_is_notified_as_resolved():
+    async with open_site() as site:
+        await site.create()
+        await site.download(place="NAS")
+        site.wait(days=60)
+        await site.renew()
+        await site.notify()
+        site.wait(days=33)
+        (alert,) = await site.send("GET", "alerts")
+        assert not alert.get("until")
+        await site.download(place="NAS")
+        (text,) = await site.notify()
+        assert "This alert is resolved" in text
 
 
 @pytest.mark.exhaustive
