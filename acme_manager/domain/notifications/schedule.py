@@ -384,7 +384,7 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, unix_now: flo
     impact = ""
     if alert.by and alert.by.timestamp() <= unix_now:
         headline = "An outage is in progress."  # without a time, because `by` is the present if the start is unknown
-    elif alert.by and not tracked.worse:
+    elif alert.by:
         impact = _describe_predicted_outage(alert.by.timestamp())
     title = alert.title
     if tracked.reminder_for > unix_now:

@@ -104,10 +104,8 @@ def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
     without_alerts = track_active_alerts(state, {}, START + 40 * MINUTE, DELAY_SECONDS)
     (resolved,) = list_due_notifications(without_alerts, {}, START + 40 * 60 * MINUTE, DELAY_SECONDS)
     assert (resolved.id, resolved.title) == (first.id + "-over", "Resolved: 3 have expired")
-    assert ["clients will get TLS errors from" in sent_notification.text for sent_notification in (first, second)] == [
-        True,
-        False,
-    ]
+    for notification in (first, second):
+        assert "clients will get TLS errors from" in notification.text
     state, _ = advance(NotificationState(), 0)
     state, _ = advance(state, 5, 4)
     state, notifications = advance(state, 15, 4)
