@@ -121,6 +121,7 @@ async def test_acme_client_is_announced_kept_and_readmitted_years_later():
         assert abs(alert.by - (NOW + 90 * DAY)) < DAY
         assert SHOP in alert.detail
         assert f"token extend {token.id}" in alert.detail
+        assert "--duration never" in alert.detail
         assert [problem["kind"] for problem in await site.read("health")] == ["token"]
         assert "depends on the token" in await site.read_page("")
         for day, consequence in ((41, ""), (88, "Renewal overdue"), (200, "Expired"), (800, "Expired")):
@@ -164,6 +165,7 @@ async def test_trust_only_host_is_refused_without_an_outage_and_continues_after_
             (host,) = await site.read("hosts")
             assert (host["refused"], host["status"], host["display_status"]["label"]) == (True, "attention", "Refused")
             assert "token extend" in host["remedy"]
+            assert "--duration never" in host["remedy"]
             assert 'host="gate"' not in await (await site.server.http.get("/metrics")).get_data(as_text=True)
         assert "Refused" in await site.read_page("hosts")
         assert site.harness.services.hosts.catalogue.list_offline_hosts() == []
