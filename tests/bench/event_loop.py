@@ -30,6 +30,7 @@ from acme_manager.common.config.model import CommonConfig, Config, Flags, Issuer
 from acme_manager.common.errors import AcmeManagerError, StorageUnavailable
 from acme_manager.common.ports.challenges import ChallengeSolver
 from acme_manager.common.storage import keys
+from acme_manager.common.storage.quiet_period import QuietPeriod
 from acme_manager.common.storage.vault import AutoDeletionMonitor
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import PeriodicYielder, WakeupEvent, map_concurrently
@@ -96,6 +97,7 @@ class Store(MemoryStorage):
 
     deletions = AutoDeletionMonitor(Counter("deletions", "Never any", registry=None))
     get_server_certificate = bytes  # without TLS
+    quiet_period = QuietPeriod()  # never active, as with external storage
 
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int, **_: object) -> int:
         """Accept the options of Vault's adapter; records are never packed."""
