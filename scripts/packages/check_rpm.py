@@ -132,6 +132,9 @@ def check_initial_setup(system: DebianContainer) -> None:
     if key is None:
         raise Failed(f"init shows no API key:\n{output}")
     system.expect("acme-manager-server -health", "healthy")
+    # The leader stores the issuer after the start, and the agent retries a rejected request only at its next interval.
+    read_issuer = f'curl -fsSk --header "X-API-Key: {key[1]}" https://127.0.0.1:8989/api/v1/issuers/public'
+    system.run(f"timeout 120 sh -c 'until {read_issuer}; do sleep 0.2; done'")
     system.run(f"umask 077; python3 -c '{_TOKEN}' {key[1]} >/etc/acme-manager/token")
     system.expect(_AGENT, "www.example.test")
     system.expect("acme-manager --version", "acme-manager, version")
