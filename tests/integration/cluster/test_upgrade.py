@@ -32,6 +32,7 @@ FORMAT_27_RELEASE = "013624dcf6cbb96599e960a4640b9be7573660a6"
 FORMAT_28_RELEASE = "e8b696279ac9d29b727dc1db7529551e37d66075"
 FORMAT_29_RELEASE = "e1720b18b32ff68d0c5b4d05a3c1b41af07c7e08"
 FORMAT_30_RELEASE = "233169b88fe253083c7ecf87151ba43ae0999bf3"
+FORMAT_31_RELEASE = "01d2a81a6cf14b1387244bd705c6eafe1f09bced"
 CERTIFICATE = "/api/v1/certificate"
 
 
@@ -45,6 +46,7 @@ CERTIFICATE = "/api/v1/certificate"
         pytest.param(FORMAT_28_RELEASE, id="format-28", marks=pytest.mark.long),
         pytest.param(FORMAT_29_RELEASE, id="format-29", marks=pytest.mark.long),
         pytest.param(FORMAT_30_RELEASE, id="format-30", marks=pytest.mark.long),
+        pytest.param(FORMAT_31_RELEASE, id="format-31", marks=pytest.mark.long),
     ]
 )
 def earlier_release(request, tmp_path):
