@@ -50,6 +50,7 @@ NO_NAME = ""  # a handshake without a server name
 _NAME_A_SITE = "the agent knows no site's name. To verify a site, put its name and port into `check`"
 _DNS_NAME = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
 INITIAL_RETRY_DELAY_SECONDS = 1.0  # doubles each time, because servers ban clients that fail too often
+_MAX_RETRY_DELAY_SECONDS = 10.0  # or the last check could come after only half of a long timeout
 
 
 class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -204,7 +205,7 @@ async def verify_served_certificate(  # noqa: PLR0913 most parameters are option
         if not result.is_failure or trio.current_time() + delay > deadline:
             break
         await trio.sleep(delay)
-        delay *= 2
+        delay = min(2 * delay, _MAX_RETRY_DELAY_SECONDS)
     knows_site = expectation.required_name or expectation.site_names or site_names is None or check.application_protocol
     if result.foreign and leaf.wildcards and not (knows_site or leaf.client_only):
         return make_unverified_result(

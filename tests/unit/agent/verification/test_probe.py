@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -318,6 +319,20 @@ async def test_a_server_gets_a_moment_to_reload() -> None:
 
         nursery.start_soon(reload)
         assert (await verify_served_certificate(at, pem(new), name="example.test", retry_timeout=60)).ok
+
+
+async def test_slow_service_is_still_probed_near_the_timeout(autojump_clock, monkeypatch) -> None:
+    probe_times = []
+
+    async def refuse_connection(*_, **_options):
+        probe_times.append(trio.current_time())
+        return Mock(is_failure=True, foreign=False)
+
+    monkeypatch.setattr("acme_manager.agent.verification.probe._verify_all_addresses", refuse_connection)
+    check = parse_probe_target("localhost:8443")
+    await verify_served_certificate(check, pem(leaf()), name="example.test", retry_timeout=60)
+    assert 50 <= probe_times[-1] - probe_times[0] <= 60
+    assert len(probe_times) < 10
 
 
 @pytest.mark.parametrize(
