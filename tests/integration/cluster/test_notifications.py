@@ -55,23 +55,27 @@ async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_
         title = "The cluster has no leader"
 
         async def all_over() -> bool:  # there may have been no leader for more than a second at the start
-            titles = [title for title, _ in box.posts]
+            titles = [title for title, _ in set(box.posts)]
             return titles.count(title) == titles.count(f"Resolved: {title}")
 
         await eventually(all_over)
-        before = len(box.posts)
+        earlier_posts = set(box.posts)
         await cluster.bao.seal()
 
+        def list_new_posts():
+            """Skip an earlier notification that is repeated, because the sealed storage could not record it."""
+            return [post for post in box.posts if post not in earlier_posts]
+
         async def is_notified() -> bool:
-            return len(box.posts) > before
+            return bool(list_new_posts())
 
         await eventually(is_notified)
         await trio.sleep(3)  # by then, the other nodes have checked and sent nothing
-        ((notification, id),) = box.posts[before:]
+        ((notification, id),) = list_new_posts()
         assert notification == title
         await cluster.bao.unseal()
         await eventually(all_over)
-        assert box.posts[before + 1 :] == [(f"Resolved: {title}", f"{id}-over")]
+        assert list_new_posts()[1:] == [(f"Resolved: {title}", f"{id}-over")]
 
 
 async def test_stored_receiver_is_notified_by_a_new_leader_and_without_storage(tmp_path: Path) -> None:
