@@ -8,7 +8,8 @@ from contextlib import contextmanager
 
 from acme_manager.common.errors import AcmeManagerError
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGHUP)
+_SIGNALS = (*_TERMINAL_SIGNALS, signal.SIGTERM)
 
 
 class Interrupted(AcmeManagerError):
@@ -31,9 +32,11 @@ class Interruption:
             raise Interrupted(f"the command was interrupted by {self._signal_name}")
 
     def ignore(self) -> None:
-        """Ignore the signals from now on, also in child processes, which a terminal's signals reach too."""
-        for number in _SIGNALS:
+        """Ignore the signals from now on. A terminal's signals reach child processes too, which inherit SIG_IGN."""
+        for number in _TERMINAL_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
+        # Without systemd, a reload starts the new HAProxy as a child, which SIGTERM must still be able to stop.
+        signal.signal(signal.SIGTERM, lambda _number, _frame: None)
         self._signal_name = ""
 
 
