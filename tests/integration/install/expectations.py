@@ -36,9 +36,9 @@ def find_broken_sites(layout: Layout, observation: Observation) -> Iterator[str]
 
 
 def loses_valid_certificate(before: Observation, after: Observation) -> bool:
-    """Return True if a client that got a valid certificate gets an invalid certificate afterwards."""
+    """Return True if a client that got a valid certificate gets an invalid certificate or a refusal afterwards."""
     return any(
-        before.answers[visit].is_trusted and answer.serial and not answer.is_trusted
+        before.answers[visit].is_trusted and (answer.serial or answer.is_handshake_refused) and not answer.is_trusted
         for visit, answer in after.answers.items()
     )
 

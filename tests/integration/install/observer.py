@@ -47,6 +47,7 @@ class Answer:
     response: str = ""
     serial: int | None = None
     is_trusted: bool = False
+    is_handshake_refused: bool = attrs.field(default=False, eq=False)  # for a client, the same as a closed port
 
     def __str__(self) -> str:
         if self.serial is None:
@@ -101,6 +102,8 @@ class Observer:
                 tls = stack.enter_context(context.wrap_socket(connection, server_hostname=visit.name))
             except ssl.SSLCertVerificationError:
                 return self._fetch(visit, validates=False)
+            except ssl.SSLError:
+                return Answer(is_handshake_refused=True)
             serial = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True)).serial_number
             return Answer(_request_page(tls, visit.name), serial, is_trusted=validates)
         return Answer()

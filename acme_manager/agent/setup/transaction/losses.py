@@ -34,7 +34,7 @@ class VisitComparer:
 
     def find_loss(self, outcome: NameOutcome) -> str:
         """Return what the clients of a name have lost, apart from a valid chain; empty if they have lost nothing."""
-        if _is_planned_fallthrough(outcome):
+        if _is_planned_fallthrough(outcome) or self._is_left_without_certificate(outcome):
             return ""
         before = self._before[outcome]
         after = self._after[outcome]
@@ -58,6 +58,8 @@ class VisitComparer:
         """Return why clients reject a certificate where they have accepted the previous one; otherwise nothing."""
         if _is_planned_fallthrough(outcome) or outcome.name == UNKNOWN_NAME:
             return ""
+        if self._is_left_without_certificate(outcome):
+            return "the site has no certificate, so clients can no longer connect"
         old_leaves = self._before[outcome].leaves
         for client, leaf in self._after[outcome].leaves.items():
             if old_leaves.get(client, leaf) == leaf:
@@ -116,6 +118,14 @@ class VisitComparer:
             yield f"{after.response} instead of {before.response}"
         if after.requests_client_certificate and not before.requests_client_certificate:
             yield "the site now requests a client certificate"
+
+    def _is_left_without_certificate(self, outcome: NameOutcome) -> bool:
+        """Return True if the plan has removed a name's last certificate, and no default replaces that certificate.
+
+        With `strict-sni`, HAProxy refuses the handshake instead of serving a certificate that clients reject.
+        """
+        is_planned = outcome.was_covered and not outcome.after
+        return is_planned and bool(self._before[outcome].leaves) and not self._after[outcome].leaves
 
 
 def describe_unrestored_visit(before: Visit, restored: Visit) -> str:

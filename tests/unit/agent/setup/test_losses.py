@@ -1,4 +1,4 @@
-"""Redirects that differ after a change."""
+"""Redirects and handshakes that differ after a change."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.losses import VisitComparer
 from acme_manager.agent.setup.transaction.visits import Visit
+from acme_manager.agent.setup.web_servers.key_types import SiteCertificate
 from acme_manager.agent.setup.web_servers.routing import Listener, NameOutcome, compare_listeners
 
 
@@ -20,6 +21,19 @@ def test_redirect_back_to_plain_http_is_reported_without_a_rollback(scheme: str)
     comparer = VisitComparer({outcome: Visit()}, {outcome: after}, Mock(), {})
     assert not comparer.find_loss(outcome)
     assert any(comparer.list_differences(outcome)) == (scheme == "http")
+
+
+@pytest.mark.parametrize("keeps_certificate", [False, True])
+def test_refused_handshake_can_be_accepted_only_if_the_plan_removes_the_certificate(keeps_certificate: bool) -> None:
+    files = (SiteCertificate(path=Path("www.pem"), names=frozenset({"www.a.test"})),)
+    outcome = NameOutcome(
+        name="www.a.test", address=("*", 443), before=files, after=files if keeps_certificate else (), has_own_site=True
+    )
+    before = Visit(leaves={"TLS 1.3": Mock()}, status=200)
+    after = Visit(errors={"TLS 1.3": "unrecognized name"})
+    comparer = VisitComparer({outcome: before}, {outcome: after}, Mock(), {})
+    assert bool(comparer.find_loss(outcome)) == keeps_certificate
+    assert bool(comparer.find_rejection(outcome)) != keeps_certificate
 
 
 @pytest.mark.parametrize("is_undo", [False, True])
