@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Iterator
 from urllib.parse import urlencode
 
 from playwright.sync_api import Page
 
+from acme_manager.common.storage.keys import FENCE
 from tests.browser.browser_user import BrowserUser
 from tests.browser.demo import SHOP
 from tests.browser.endpoints import build_endpoint_id
@@ -15,7 +18,9 @@ from tests.browser.pages import at_provider
 from tests.browser.server_thread import ServerThread
 from tests.browser.tour.harness import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
 from tests.browser.tour.sample_data import SampleData, add_sample_data, add_web_team
+from tests.support.faults import Answer
 from tests.support.node import API_KEY
+from tests.support.servers.openbao import CERTIFICATES
 
 _SHOP = urlencode(SHOP)
 _HOST = "owner=web&host=lb-1.example.test"
@@ -226,15 +231,14 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: BrowserUser, data: Sam
     reader = visitors.add(stage.url, data.read_token)
     yield Scene("role-reader-certificate", reader, f"certificate?{_SHOP}")
     yield Scene("role-reader-hosts", reader, "hosts")
-    member = at_provider(visitors.add(stage.below), "alice")
-    member.leave_page()  # ends live updates, which would fail when the last scenes stop nodes
+    member = _log_in_team_member(stage, visitors)
     yield Scene("role-member-home", member, "", click("#account-menu summary"))
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 
 
 def _team_member_scenes(site: ServerThread[Stage], visitors: Visitors, admin: BrowserUser) -> Iterator[Scene]:
     site.call(add_web_team, site.value)
-    member = at_provider(visitors.add(site.value.below), "alice")
+    member = _log_in_team_member(site.value, visitors)
     yield Scene("role-team-tokens", member, "tokens")
     yield Scene("role-team-details", member, "team-details?owner=web")
     invite = submit("Create invitation link")
@@ -256,8 +260,22 @@ def _cluster_scenes(site: ServerThread[Stage], admin: BrowserUser) -> Iterator[S
     yield Scene("cluster-node-down", admin, "cluster", wait_for("Remove…"))
     yield Scene("cluster-remove-node", admin, "cluster", wait_for("Remove…"), follow("Remove"))
     site.run(stage.leader.program.kill)
+    site.run(lambda: _prevent_takeover(stage))
     yield Scene("cluster-quorum-lost", admin, "", wait_for("Quorum lost"))
     yield Scene("cluster-read-only", admin, "certificates", wait_for("read-only"))
+
+
+def _log_in_team_member(stage: Stage, visitors: Visitors) -> BrowserUser:
+    member = at_provider(visitors.add(stage.below), "alice")
+    member.leave_page()  # ends live updates, which would fail when the last scenes stop nodes
+    return member
+
+
+def _prevent_takeover(stage: Stage) -> None:
+    """Make every claim of the fence record fail. Otherwise, the last node takes over within a minute."""
+    conflict = Answer(400, body=b'{"errors": ["check-and-set parameter did not match the current version"]}')
+    fence_path = re.escape(FENCE.build_path(CERTIFICATES))
+    stage.cluster.to_bao.plan(conflict, on=f"^(POST|PUT) .*/data/{fence_path}", times=math.inf)
 
 
 def _open_demotion_form(page: Page) -> None:
