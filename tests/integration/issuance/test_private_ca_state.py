@@ -7,6 +7,7 @@ from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import pytest
+from cryptography import x509
 
 from acme_manager.common.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
 from acme_manager.common.storage.keys import CA_RETIRED_ROOTS, IDENTITY, PRIVATE_CA_REVOKED
@@ -16,12 +17,14 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
 from acme_manager.server.services.private_ca import revalidation
+from acme_manager.server.services.private_ca.builtin_ca import add_builtin_root
 from acme_manager.server.services.private_ca.offline_changes import (
     create_intermediate_csr,
     import_from_offline_root,
@@ -157,6 +160,26 @@ async def set_storage_format(node, version):
 
 async def list_crl_signers(node):
     return {crl.signer.name for crl in parse_crl_bundle((await node.trust()).json()["revoked"])}
+
+
+async def test_next_leader_builds_the_crl_that_an_interrupted_import_has_left_out(tmp_path):
+    async with open_node(tmp_path, built_in=True) as (bao, node):
+        await node.set_up_engine()
+        await add_builtin_root(node.api.harness.base)
+        bundle = await PrivateCaRecords(node.api.harness.base.collections).read_builtin_bundle()
+        *other_cas, intermediate = split_ca_bundle(bundle)
+        # A key that arrives after its certificate leaves the same state as an interrupted import: a CA without a CRL.
+        without_key = to_pem(x509.load_pem_x509_certificate(intermediate.encode()))
+        for pem in (*other_cas, without_key, intermediate):
+            await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": pem})
+
+        await node.set_up_engine()
+        crls = (await node.trust()).raise_for_status().json()["revoked"]
+        assert len(parse_crl_bundle(crls)) == len(split_ca_bundle(bundle))
+
+        with case("a further leader keeps the CRLs, so that hosts don't reload their services"):
+            await node.set_up_engine()
+            assert (await node.trust()).json()["revoked"] == crls
 
 
 async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):

@@ -6,7 +6,7 @@ signs certificates and CRLs.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 import attrs
@@ -15,11 +15,12 @@ import trio
 from cryptography import x509
 
 from acme_manager.common.config.model import VAULT_PKI
-from acme_manager.common.errors import IssuanceFailed
+from acme_manager.common.errors import IssuanceFailed, StorageUnavailable
 from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.domain.access.token import is_credential_expiring_soon
 from acme_manager.domain.private_ca.builtin import (
     add_new_root_to_bundle,
+    can_sign_crls,
     rotate_ca_bundle_if_due,
     select_signing_intermediate,
     split_ca_bundle,
@@ -128,6 +129,7 @@ class BuiltinCaMaintainer:
         await engine.send_request("POST", "config/issuers", {"default": issuer_ids[signing_pem]})
         await engine.send_request("POST", "config/auto-tidy", _AUTO_TIDY_CONFIG)
         await self._write_roles(engine)
+        await _build_missing_crls(engine, issuer_ids)
         await self._ca_records.announce_change()
         self._after_set_up()
         self._deps.context.issuers_changed.notify()
@@ -140,6 +142,24 @@ async def add_builtin_root(deps: NodeDeps) -> None:
     stored_bundle = await records.read_builtin_bundle()
     bundle = add_new_root_to_bundle(stored_bundle, deps.clock.now(), deps.settings.config.crl_base_url)
     await records.replace_builtin_bundle(stored_bundle, bundle)
+
+
+async def _build_missing_crls(engine: PkiEngine, issuer_ids_by_pem: Mapping[str, str]) -> None:
+    """Have the engine rebuild its CRLs if a CA lacks its CRL. A needless rebuild would make hosts reload services.
+
+    An import stores the CA, and then builds the CRL. If the node stops in between, a repeated import builds no CRL.
+    """
+    signer_ids = [
+        issuer_id
+        for pem, issuer_id in issuer_ids_by_pem.items()
+        if "PRIVATE KEY" in pem and can_sign_crls(x509.load_pem_x509_certificate(pem.encode()))
+    ]
+    with suppress(IssuanceFailed):  # a CRL that can't be built must not stop renewals
+        try:
+            for issuer_id in signer_ids:
+                await engine.send_request("GET", f"issuer/{issuer_id}/crl")
+        except StorageUnavailable:  # the engine reports a missing CRL with status 500, like a storage failure
+            await engine.send_request("GET", "crl/rotate")
 
 
 async def _read_default_issuer_id(engine: PkiEngine) -> str:
