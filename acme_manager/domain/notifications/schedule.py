@@ -45,7 +45,7 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     id: str  # of the alert's notification
     title: str
     since: float  # when the alert started, as far as known
-    ends: float = 0.0  # when the alert ends automatically, which causes no notification
+    ends: float = 0.0  # when the alert ends automatically, which causes no notification but closes an incident
     gone: float = 0.0  # since when the alert has been inactive
     tried: float = 0.0  # when the notification was first sent; it may have been lost
     delivered: float = msgspec.field(default=0.0, name="told")  # when the notification was delivered
@@ -70,6 +70,11 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def incident_id(self) -> str:
         """The ID of the incident that the alert's notification opens, if the receiver tracks incidents."""
         return self.within or self.id
+
+    @property
+    def has_ended_as_planned(self) -> bool:
+        """Whether the alert has lasted until its automatic end, so that nothing suggests a fix."""
+        return 0 < self.ends <= self.gone
 
 
 class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -139,10 +144,13 @@ def track_active_alerts(
     unix_now: float,
     delay_seconds: float,
     hidden_keys: Container[str] = (),
+    *,
+    incidents: bool = False,
 ) -> NotificationState:
     """Return the state updated with the active alerts. Alerts in `hidden_keys` can't be observed, and don't end.
 
     An alert that was never sent is dropped after it has been inactive for `delay_seconds`, unless it has recurred.
+    An alert that ends as planned is dropped at once, unless the receiver has `incidents` that must be closed.
     """
     if len(alerts) > _MAX_TRACKED_ALERTS:
         keys_by_priority = sorted(alerts, key=lambda key: (key not in state.problems, alerts[key].severity.rank))
@@ -158,10 +166,12 @@ def track_active_alerts(
         if not should_keep and tracked.returns:
             should_keep = True
             tracked = replace(tracked, over=unix_now)  # noqa: PLW2901
-        ended_as_planned = 0 < tracked.ends <= inactive_since
+        inactive = replace(tracked, gone=inactive_since)
+        has_incident = incidents and tracked.tried
+        ends_silently = inactive.has_ended_as_planned and not has_incident
         resolved_long_ago = tracked.over and unix_now - tracked.over >= SECONDS_PER_DAY
-        if should_keep and not ended_as_planned and not resolved_long_ago:
-            updated[key] = replace(tracked, gone=inactive_since)
+        if should_keep and not ends_silently and not resolved_long_ago:
+            updated[key] = inactive
     attempts = {key: failures for key, failures in state.attempts.items() if key in updated or key == DIGEST_KEY}
     return replace(state, problems=updated, attempts=attempts)
 
@@ -177,6 +187,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     title = alert.title[:_MAX_STORED_TITLE_CHARACTERS]
     since = min(unix_now, alert.since.timestamp()) if alert.since else unix_now
     escalated_at = alert.worse.timestamp() if alert.worse else 0.0
+    planned_end = alert.until.timestamp() if alert.until else 0.0
     level = compute_level(alert.severity, alert.by, alert.worse, datetime.fromtimestamp(unix_now, UTC))
     cause = compute_subject_digest(alert.cause) if alert.cause else ""
     outages = _list_outage_digests(alert.outages)
@@ -185,7 +196,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             id=_derive_notification_id(alert.key, alert.episode or unix_now),
             title=title,
             since=since,
-            ends=alert.until.timestamp() if alert.until else 0.0,
+            ends=planned_end,
             worse=escalated_at,
             rank=level.rank,
             cause=cause,
@@ -194,6 +205,8 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
+    if tracked.ends:  # an alert that has started without a planned end always gets a resolution
+        tracked = replace(tracked, ends=planned_end)
     if alert.legacy_outages and not tracked.has_all_sites:
         tracked = _adopt_reported_sites(tracked, alert)
     if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
@@ -335,9 +348,7 @@ def list_due_notifications(
             ):
                 unresolved_ids.add(notification_id)
     resolutions = [
-        _build_resolved_notification(
-            notification_id, group, "Dismissed" if any(is_dismissed(key) for key, _ in group) else "Resolved"
-        )
+        _build_resolved_notification(notification_id, group, is_dismissed)
         for notification_id, group in sent_by_id.items()
         if notification_id not in unresolved_ids
     ]
@@ -431,15 +442,21 @@ def _strip_footer(notification: Notification) -> str:
 
 
 def _build_resolved_notification(
-    notification_id: str, tracked_alerts: Sequence[tuple[str, TrackedAlert]], resolution: str
+    notification_id: str, tracked_alerts: Sequence[tuple[str, TrackedAlert]], is_dismissed: Callable[[str], bool]
 ) -> Notification:
     """Return the notification that resolves all alerts of the notification with this ID."""
     first, *others = (tracked for _, tracked in tracked_alerts)
     since = min(tracked.since for _, tracked in tracked_alerts)
     ended_at = max(tracked.gone for _, tracked in tracked_alerts)
-    summary = (
-        "This alert is resolved" if resolution == "Resolved" else "This alert was dismissed, and is no longer monitored"
-    )
+    if any(is_dismissed(key) for key, _ in tracked_alerts):
+        resolution = "Dismissed"
+        summary = "This alert was dismissed, and is no longer monitored"
+    elif any(tracked.has_ended_as_planned for _, tracked in tracked_alerts):
+        resolution = "Closed"
+        summary = "This alert has ended automatically, and is no longer monitored"
+    else:
+        resolution = "Resolved"
+        summary = "This alert is resolved"
     text = f"{summary}. It was active from {format_timestamp(since)} to {format_timestamp(ended_at)}."
     title = f"{resolution}: {first.title}{f', and {len(others)} more' if others else ''}"
     return Notification(

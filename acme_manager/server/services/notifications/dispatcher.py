@@ -197,10 +197,10 @@ class NotificationDispatcher:
         state = initialize_digest_month(state, current_time, calendar.zone)
         selected = _select_alerts_by_severity(alerts, receiver, state)
         hidden_keys = {key for key in state.problems if key in hidden_keys or key in notified.recovering_keys}
+        if not problems.is_complete:
+            hidden_keys = state.problems
         state = prune_lagging_targets(
-            track_active_alerts(
-                state, selected, unix_now, receiver.after, hidden_keys if problems.is_complete else state.problems
-            )
+            track_active_alerts(state, selected, unix_now, receiver.after, hidden_keys, incidents=incidents)
         )
         if calendar.describe_restriction_at(current_time) is not None:
             return state, ()

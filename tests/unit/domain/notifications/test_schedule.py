@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from random import Random
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -282,6 +283,31 @@ def test_alert_that_ends_as_scheduled_sends_no_resolution() -> None:
             sent_notification.kind
             for sent_notification in list_due_notifications(track_active_alerts(state, {}, at, 0.0), {}, at, 0.0)
         ] == kinds
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_incident_is_closed_however_its_alerts_end(seed: int) -> None:
+    rng = Random(seed)
+    periods = {f"alert {number}": sorted(rng.sample(range(10), 2)) for number in range(4)}
+    all_alerts = {}
+    for key, (_, end_hour) in periods.items():
+        planned_end = datetime.fromtimestamp(START + end_hour * 60 * MINUTE, UTC)
+        all_alerts[key] = make_alert(key, cause=rng.choice(["", "shared"]), until=rng.choice([None, planned_end]))
+    state = NotificationState()
+    opened_ids = set()
+    closed_ids = []
+    for hour in range(11):
+        now = START + hour * 60 * MINUTE
+        alerts = {key: all_alerts[key] for key, period in periods.items() if hour in range(*period)}
+        state = track_active_alerts(state, alerts, now, 0.0, incidents=True)
+        for notification in list_due_notifications(state, alerts, now, 0.0, incidents=True):
+            state = mark_notification_delivered(state, notification, now)
+            if notification.over:
+                closed_ids.append(notification.incident_id)
+            else:
+                opened_ids.add(notification.incident_id)
+    assert opened_ids
+    assert sorted(closed_ids) == sorted(opened_ids)
 
 
 def test_alerts_that_cannot_be_evaluated_are_not_resolved() -> None:

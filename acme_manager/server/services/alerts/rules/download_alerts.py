@@ -51,9 +51,9 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
-    """Return the text. A receiver also gets the first lapse as the planned end, because a lapse resolves nothing."""
+    """Return the text. A receiver also gets the last lapse as the planned end, because a lapse resolves nothing."""
     alert = describe_from_runbook(problems, reader)
     if not reader.is_receiver:
         return alert
     key_copies = (status.deployment.key_copy for status in select_facts(problems, DownloadStatus))
-    return replace(alert, until=min(key_copy.lapses_at for key_copy in key_copies if key_copy))
+    return replace(alert, until=max(key_copy.lapses_at for key_copy in key_copies if key_copy))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from random import Random
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.downloads import MAX_PLACES_PER_CERTIFICATE
+from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX
 from acme_manager.server.services.activity.fetches import USAGE
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.socket_server import serving
@@ -38,6 +40,40 @@ async def test_person_is_told_once_and_the_copy_lapses():
         assert await site.list_places() == {}
         assert await site.send("GET", "alerts") == []
         assert await site.notify() == [], "nobody has replaced the copy, so nothing is resolved"
+
+
+@pytest.mark.exhaustive
+async def test_lapse_of_a_copy_closes_its_incident(monkeypatch):
+    async with open_site() as site:
+        monkeypatch.setattr(type(site.dispatcher.notifier), "is_incident_receiver", lambda *_: True)
+        await site.create()
+        await site.download(place="NAS")
+        site.wait(days=60)
+        await site.renew()
+        (opening,) = await site.notify()
+        site.wait(days=38)
+        (closing,) = await site.notify()
+        assert json.loads(closing)["data"]["id"] == json.loads(opening)["data"]["id"] + RESOLVED_ID_SUFFIX
+        assert "resolved" not in closing.lower()
+        assert await site.notify() == []
+
+
+@pytest.mark.exhaustive
+async def test_alert_that_outlasts_its_first_copies_is_notified_as_resolved():
+    async with open_site() as site:
+        await site.create()
+        await site.download(place="NAS")
+        await site.download(place="laptop")
+        for days, place in ((60, "NAS"), (10, "laptop")):
+            site.wait(days=days)
+            await site.renew()
+            await site.notify()
+            await site.download(place=place)
+        site.wait(days=30)
+        await site.notify()
+        await site.download(place="NAS")
+        (text,) = await site.notify()
+        assert "This alert is resolved" in text
 
 
 @pytest.mark.exhaustive
