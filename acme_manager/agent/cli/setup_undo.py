@@ -146,13 +146,15 @@ def _read_trust_store(places: AgentInstallation) -> TrustStore:
 
 
 def _list_rejections(outcomes: Sequence[NameOutcome], trust: TrustStore) -> Iterator[str]:
-    """Yield the names that would go back to a certificate that clients reject, each with the file and the reason."""
+    """Yield the names that would go back to no certificate or to one that clients reject, each with the reason."""
     leaves = read_configured_leaves(outcomes)
     judge = CertificateJudge(trust, SystemClock().now())
     codes = REJECTION_CODES - {VerdictCode.CHAIN_INCOMPLETE}  # the chain may be in another file
     for outcome in outcomes:
         if not outcome.was_covered or _loses_https(outcome):
             continue
+        if outcome.strict_sni and not outcome.after:
+            yield f"{outcome.name} would get no certificate, so its TLS handshakes would fail"
         for file in set(outcome.after).difference(outcome.before):
             reason = judge.judge(leaves[file.path], outcome.name).describe(codes) if file.path in leaves else ""
             if reason:
@@ -180,8 +182,8 @@ def _confirm_undo(dialogue: SettingPrompter, flags: SetupFlags, *, has_rejection
         return confirm(dialogue, "Undo the setup?", assume_yes=flags.yes)
     if flags.yes or not dialogue.is_interactive:
         raise Conflict(
-            "nothing was changed, because clients would reject the previous certificates. Replace those files with "
-            "valid certificates, or add -force. Removing the agent's package needs no undo"
+            "nothing was changed, because clients would reject the listed sites. Give these sites valid "
+            "certificates, or add -force. Removing the agent's package needs no undo"
         )
     return dialogue.ask_setting("-force", "Undo the setup anyway?", parse_yes_or_no, default="no")
 

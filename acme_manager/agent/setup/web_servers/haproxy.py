@@ -77,6 +77,7 @@ class _Bind:
     def __init__(self, site: Site, entries: Sequence[_Entry]) -> None:
         self.site = site
         self.entries = entries
+        self.strict_sni = "strict-sni" in site.block.words
         self._entries_by_name: dict[str, list[_Entry]] = {}
         for entry in entries:
             for name in entry.names:
@@ -90,7 +91,7 @@ class _Bind:
 
     def select_entries(self, name: str) -> Sequence[_Entry]:
         """Select as HAProxy does: the first match of each key algorithm, or else the first certificate."""
-        default = [] if "strict-sni" in self.site.block.words else self.entries[:1]
+        default = [] if self.strict_sni else self.entries[:1]
         entries = self.find_entries(name) or default
         return list({entry.certificate.algorithm: entry for entry in reversed(entries)}.values())
 
@@ -147,7 +148,11 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
         proxy_protocol = "accept-proxy" in bind.site.block.words
         for address in addresses or [(bind.site.block.words[1], 0)]:
             listeners[address] = Listener(
-                names, bind.select_certificates, bind.site.names, proxy_protocol=proxy_protocol
+                names,
+                bind.select_certificates,
+                bind.site.names,
+                proxy_protocol=proxy_protocol,
+                strict_sni=bind.strict_sni,
             )
     routed_names = frozenset(name for listener in listeners.values() for name in listener.site_names)
     plain_names = frozenset(list_plain_only_names(files, CONFIG))

@@ -29,6 +29,7 @@ class Listener(msgspec.Struct, frozen=True):
     reaches_site: Callable[[str], bool] = lambda _name: True
     has_tls: bool = True
     proxy_protocol: bool = False
+    strict_sni: bool = False  # a name without a certificate gets a refused handshake
 
 
 _NO_LISTENER = Listener(frozenset())
@@ -43,6 +44,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     after: tuple[SiteCertificate, ...]
     has_tls: bool = True
     proxy_protocol: bool = False
+    strict_sni: bool = False  # an empty `after` means a refused handshake, and not an unknown certificate
     is_configured: bool = False  # a site has the name, at any address
     has_own_site: bool = False  # a site at this address has the name after the change
     reaches_site: bool = True  # without any site, Caddy sends a matching certificate and an empty page
@@ -103,6 +105,7 @@ def compare_listeners(
                 after=sort_by_client_preference(listener.select_certificates(name)),
                 has_tls=known.has_tls,
                 proxy_protocol=known.proxy_protocol,
+                strict_sni=listener.strict_sni,
                 is_configured=name in configured,
                 has_own_site=name in listener.site_names,
                 reaches_site=listener.reaches_site(name),

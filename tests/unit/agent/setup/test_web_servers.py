@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.cli import setup_undo
 from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy, nginx
-from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.installation.host_commands import find_executable
+from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.support.program import NotInstalled
 from tests.support.self_signed import write_certificate
@@ -119,6 +122,39 @@ def test_haproxy_refuses_only_changes_that_bypass_the_options_of_a_list_line(
     else:
         outcomes = plan(haproxy, [new_name], [str(new_file)]).outcomes
         assert any(outcome.name == new_name and outcome.gets_file(new_file) for outcome in outcomes)
+
+
+def predict_undo_rejections(module, setup: WebServerConfigChange) -> list[str]:
+    """Apply a setup, and return the names that its undo warns about."""
+    applied(setup)
+    edits = [ConfigFileEdit(path=edit.path, before=edit.after, after=edit.before) for edit in setup.edits]
+    outcomes = setup_undo._predict_undo(module.WEB_SERVER, edits).outcomes
+    assert any(outcome.was_covered for outcome in outcomes)
+    rejections = setup_undo._list_rejections(outcomes, TrustStore(read_trusted_roots(None)))
+    return [rejection.split()[0] for rejection in rejections]
+
+
+@pytest.mark.parametrize("option", ["", "strict-sni"])
+@pytest.mark.parametrize("rule", ["", "use_backend www if { hdr(host) www.example.com }"])
+def test_undo_warns_about_a_name_that_loses_its_haproxy_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, rule: str
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    other, _ = pem(tmp_path, "other.example.com")
+    new, _ = pem(tmp_path, "www.example.com")
+    config.write_text(f"frontend web\n  bind *:443 ssl crt {other} {option}\n  {rule}\n")
+    assert predict_undo_rejections(haproxy, plan(haproxy, ["www.example.com"], [str(new)])) == ["www.example.com"]
+
+
+def test_undo_to_an_automatic_certificate_of_caddy_has_no_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "Caddyfile"
+    monkeypatch.setattr(caddy, "CONFIG", config)
+    config.write_text("www.example.com {\n\tfile_server\n}\n")
+    files = list(map(str, pem(tmp_path, "www.example.com")))
+    assert predict_undo_rejections(caddy, plan(caddy, ["www.example.com"], files)) == []
 
 
 def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_files(
