@@ -148,6 +148,8 @@ async def _build_missing_crls(engine: PkiEngine, issuer_ids_by_pem: Mapping[str,
     """Have the engine rebuild its CRLs if a CA lacks its CRL. A needless rebuild would make hosts reload services.
 
     An import stores the CA, and then builds the CRL. If the node stops in between, a repeated import builds no CRL.
+    A storage failure raises StorageUnavailable, so the next run tries again. A rebuild that the engine rejects is
+    repeated here only when the engine is configured again.
     """
     signer_ids = [
         issuer_id
