@@ -61,5 +61,9 @@ class RenewalRequirements(msgspec.Struct, frozen=True, kw_only=True):
     move_to: str = ""  # the issuer of this and all later renewals
     new_key_type: str = ""  # of the next key, if the server generates it
 
+    def select_issuer(self, certificate: Certificate) -> str:
+        """Return the target of a running move, or else the certificate's own next issuer."""
+        return self.move_to or certificate.next_issuer
+
 
 NO_REQUIREMENTS = RenewalRequirements()

@@ -299,7 +299,7 @@ class CatalogueRowCache:
             validity=get_validity_period(certificate),
             plan=self.plans.plan_renewal_or_none(certificate, now),
             renewal=renewal,
-            issuer=requirements.move_to or certificate.next_issuer,
+            issuer=requirements.select_issuer(certificate),
             blocker=blocker,
             defining_files=self.renewability.find_defining_files(certificate) if needs_advice else NO_FILES,
             is_paused=is_paused,

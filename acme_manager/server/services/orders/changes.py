@@ -130,7 +130,7 @@ def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
 def apply_issuer_move(requested: Certificate, current: Certificate, requirements: RenewalRequirements) -> Certificate:
     """Direct a request to the issuer that the certificate was or is being moved to, unless it names a new issuer."""
     return (
-        requested.with_renewal_issuer(requirements.move_to or current.next_issuer)
+        requested.with_renewal_issuer(requirements.select_issuer(current))
         if requested.issuer == current.issuer
         else requested
     )

@@ -212,7 +212,7 @@ class RenewalPlanner:
 
     def has_issuer(self, certificate: Certificate, requirements: RenewalRequirements) -> bool:
         """Return whether a renewal has an issuer: an ACME client, or a person, chooses one each time."""
-        issuer = requirements.move_to or certificate.next_issuer
+        issuer = requirements.select_issuer(certificate)
         return certificate.renewer is not Renewer.SERVER or issuer in self._settings.config.issuers
 
 

@@ -181,7 +181,7 @@ class ClusterState:
 
     def get_renewal_issuer(self, certificate: Certificate) -> str:
         """Return the issuer that is to renew a certificate, which may be the target of a running move."""
-        return self.directives.get_requirements(certificate).move_to or certificate.next_issuer
+        return self.directives.get_requirements(certificate).select_issuer(certificate)
 
     def get_team(self, owner: str) -> Team:
         """Return an owner's team settings, or the defaults."""
