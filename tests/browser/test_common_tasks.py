@@ -277,8 +277,11 @@ def test_owner_gets_certificate_and_key_for_nginx_in_five_clicks(
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("h1")).to_have_text(ISSUED_HEADING)
     page.locator("#download-menu summary").click()
-    entries = page.locator("#download-menu .menu-body").locator("a, button")
-    assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1
+    entries = page.locator("#download-menu .menu-body").locator("a:visible, button:visible")
+    # Measure in a single call, because a live update can move the whole menu between two calls.
+    left_edges = entries.evaluate_all("entries => entries.map(entry => Math.round(entry.getBoundingClientRect().x))")
+    assert len(left_edges) > 1
+    assert len(set(left_edges)) == 1
     chain = alice.download(page.get_by_role("link", name=re.compile("^Certificate and chain")))
     assert "-----BEGIN CERTIFICATE" in chain.path().read_text()
     page.get_by_role("link", name="Private key").click()  # the form asks where the key goes
