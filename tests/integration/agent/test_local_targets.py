@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from textwrap import dedent
 
 import attrs
 import pytest
@@ -98,7 +97,7 @@ class Host:
 def read_printed_lines(output: str, caption: str) -> str:
     match = re.search(rf"{re.escape(caption)}.*:\n((?:    .*\n)+)", output)
     assert match, output
-    return dedent(match[1])
+    return match[1]
 
 
 def configure_container(host: Host, output: str) -> None:
@@ -118,7 +117,7 @@ def configure_java(host: Host, output: str) -> None:
 
 
 def configure_mail(host: Host, output: str) -> None:
-    host.append("/etc/postfix/main.cf", read_printed_lines(output, "main.cf"))
+    host.machine.run(read_printed_lines(output, "For Postfix"))
     version = host.machine.run("dovecot --version")[:3]
     host.append("/etc/dovecot/local.conf", read_printed_lines(output, f"Dovecot {version}"))
     host.machine.run("systemctl start postfix dovecot")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -18,6 +20,7 @@ from acme_manager.agent.setup.targets import local, local_questions
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.cli import prompts
 from acme_manager.common.errors import ConfigInvalid
+from tests.support.program import PATH, find_program
 from tests.support.tls import authority
 
 Setup = Callable[..., tuple[object, str]]
@@ -120,6 +123,32 @@ def test_mail_hook_reloads_both_services_and_reports_each_failure(setup: Setup, 
     code, output = setup("-target=mail", "-check=none")
     assert code == (3 if failing else 0), output
     assert {path.stem for path in tmp_path.glob("*.reloaded")} == {"postfix", "doveadm"}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("setting", "submission_option", "level"),
+    [
+        ("", "smtpd_tls_security_level=encrypt", "may"),
+        ("smtpd_tls_security_level = encrypt", "syslog_name=submission", "encrypt"),
+        ("smtpd_enforce_tls = YES", "syslog_name=submission", ""),
+        ("", "smtpd_enforce_tls=yes", ""),
+    ],
+)
+def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, setting, submission_option, level) -> None:
+    postconf = find_program("postconf")
+    (tmp_path / "main.cf").write_text(f"{setting}\ninet_protocols = ipv4\n")
+    (tmp_path / "master.cf").write_text(f"submission inet n - y - - smtpd -o {submission_option}\n")
+    _, output = setup("-target=mail", "-reload-command=none", "-dry-run")
+    [step] = [paragraph for paragraph in output.split("\n\n") if "smtpd_tls" in paragraph]
+    environment = {"PATH": PATH, "MAIL_CONFIG": str(tmp_path)}
+
+    subprocess.run(["sh", "-ec", step.partition("\n")[2]], env=environment, check=True, timeout=60)
+
+    os.utime(tmp_path / "main.cf", (0, 0))  # Postfix waits before it reads a file that has just changed
+    query = [postconf, "-h", "inet_protocols", "smtpd_tls_security_level", "smtpd_tls_chain_files"]
+    values = subprocess.check_output(query, env=environment, text=True, timeout=60).splitlines()
+    assert values == ["ipv4", level, f"{tmp_path}/tls/privkey.pem, {tmp_path}/tls/fullchain.pem"]
 
 
 def test_mistyped_service_is_named(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
