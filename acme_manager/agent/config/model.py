@@ -101,6 +101,7 @@ class CertificateExport:
     """`certificate[].exports[]`: a folder with the certificate's files for one service on this host."""
 
     folder: Annotated[Path, _parse_export_folder]
+    service: Annotated[str, parse_service_name] = ""  # the service's name; empty: derived from the folder
     formats: Annotated[tuple[CertificateFileFormat, ...], _parse_file_formats] = ()  # besides key and full chain
     format_password: str = attrs.field(default="", repr=False)
     owner: Annotated[str, _parse_name_or_id] = ""
@@ -130,6 +131,7 @@ class ConfiguredCertificate(CertificateParams):
     # host:port[/protocol] that should serve it after the post command; several have blanks between them.
     check: Annotated[str, parse_check_addresses] = ""
     post_cmd_run: str = ""  # after this certificate has changed, in addition to common.post_cmd_run
+    service: Annotated[str, parse_service_name] = ""  # the service's name; empty: derived from the hook
     rollback: bool = False  # return to the previous version if the post command fails
     exports: tuple[CertificateExport, ...] = ()
     destinations: tuple[str, ...] = ()  # get it one after the other, by their names
@@ -368,6 +370,13 @@ def _parse_export_folder(value: Any) -> Path:
     if ".." in folder.parts:
         raise ValueError("must be a path without '..'")
     return folder
+
+
+def parse_service_name(value: Any) -> str:
+    """Parse the name of a service on this host, which may be that of a container or a systemd unit."""
+    if not re.fullmatch(r"\w[\w.@:-]{0,99}", readers.read_nonempty_string(value), re.ASCII):
+        raise ValueError("must be a name like 'wiki', with up to 100 letters, digits and the characters . _ @ : -")
+    return str(value)
 
 
 def _parse_name_or_id(value: Any) -> str:

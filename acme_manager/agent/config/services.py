@@ -1,0 +1,88 @@
+"""The services on this host, which are the unit of deployment: a certificate's entry, and each of its exports."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.config.model import AgentConfig, CertificateExport, ConfiguredCertificate
+
+_HOOK_WITH_SERVICE_NAME = re.compile(r"(?:.+ setup -reload=|systemctl [a-z-]*(?:reload|restart) )([\w.@-]+)")
+_GENERIC_FOLDER_NAMES = frozenset({"cert", "certificates", "certs", "conf", "config", "pki", "private", "ssl", "tls"})
+
+
+@attrs.frozen(kw_only=True)
+class LocalService:
+    """A service on this host that uses one certificate, with its files, its hook and its checks."""
+
+    name: str  # for people and commands; unique on this host
+    certificate: ConfiguredCertificate
+    export: CertificateExport | None = None  # None: the service reads the files in `certificate_dir`
+
+    @property
+    def identity(self) -> str:
+        """The identity of the service's certificate."""
+        return self.certificate.identity
+
+    @property
+    def key(self) -> str:
+        """The key of the service's state, which a new name does not change: an export's folder, or the identity."""
+        return str(self.export.folder) if self.export else self.identity
+
+    @property
+    def settings(self) -> CertificateExport | ConfiguredCertificate:
+        """The section of the configuration that describes the service."""
+        return self.export or self.certificate
+
+    @property
+    def hook(self) -> str:
+        """The service's own `post_cmd_run`; empty if there is none."""
+        return self.settings.post_cmd_run
+
+    @property
+    def checks(self) -> Sequence[str]:
+        """The addresses in the service's `check`."""
+        return self.settings.check.split()
+
+    @property
+    def is_source_only(self) -> bool:
+        """Whether this is an entry that only supplies its exports and destinations, which lists leave out."""
+        has_consumers = bool(self.certificate.exports or self.certificate.destinations)
+        return has_consumers and not (self.export or self.hook or self.checks or self.settings.service)
+
+
+def list_local_services(config: AgentConfig) -> Sequence[LocalService]:
+    """Return all services in the order of the configuration, each entry before its exports.
+
+    Services that would share a name are called `NAME@CERTIFICATE`, or by their keys if that is ambiguous too.
+    """
+    services = [service for certificate in config.certificates for service in _list_certificate_services(certificate)]
+    for index in _find_ambiguous_names(services):
+        services[index] = attrs.evolve(services[index], name=f"{services[index].name}@{services[index].identity}")
+    for index in _find_ambiguous_names(services):
+        services[index] = attrs.evolve(services[index], name=services[index].key)
+    return services
+
+
+def derive_export_name(folder: Path) -> str:
+    """Return the name of an export without `service`: `wiki` for both /etc/ssl/wiki and /srv/wiki/tls."""
+    return next(part for part in reversed(folder.parts) if part not in _GENERIC_FOLDER_NAMES)
+
+
+def _list_certificate_services(certificate: ConfiguredCertificate) -> Iterator[LocalService]:
+    match = _HOOK_WITH_SERVICE_NAME.fullmatch(certificate.post_cmd_run)
+    default_name = match[1].removesuffix(".service") if match else certificate.identity
+    yield LocalService(name=certificate.service or default_name, certificate=certificate)
+    for export in certificate.exports:
+        name = export.service or derive_export_name(export.folder)
+        yield LocalService(name=name, certificate=certificate, export=export)
+
+
+def _find_ambiguous_names(services: Sequence[LocalService]) -> Sequence[int]:
+    """Return the indexes of the services that share a name."""
+    counts = Counter(service.name for service in services if not service.is_source_only)
+    return [index for index, service in enumerate(services) if counts[service.name] > 1]
