@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
@@ -10,18 +10,23 @@ from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
 from acme_manager.common.errors import make_flag_error
 
 
-def print_edit_diffs(edits: Sequence[ConfigFileEdit]) -> None:
-    """Print the diff of each planned file edit."""
-    for edit in edits:
-        print(f"\n{edit.path}\n{edit.diff}", flush=True)  # flush before any output on stderr
+def describe_edits(edits: Sequence[ConfigFileEdit]) -> Sequence[str]:
+    """Return the diff of each planned file edit."""
+    return [f"\n{edit.path}\n{edit.diff}" for edit in edits]
 
 
-def print_comparison(result: ComparisonResult) -> None:
-    """Print what differs from the plan, and what is unknown."""
+def describe_comparison(result: ComparisonResult) -> Iterator[str]:
+    """Yield what differs from the plan, and what is unknown."""
     if result.differences:
-        print("\nOther differences after the change:", *result.differences, sep="\n  - ")
+        yield "\n  - ".join(["\nOther differences after the change:", *result.differences])
     if result.not_compared:
-        print("\nNot compared:", *result.not_compared, sep="\n  - ")
+        yield "\n  - ".join(["\nNot compared:", *result.not_compared])
+
+
+def print_lines(lines: Iterable[str]) -> None:
+    """Print lines at once, so that they precede any later output on stderr."""
+    for line in lines:
+        print(line, flush=True)
 
 
 def confirm(dialogue: SettingPrompter, question: str, *, assume_yes: bool) -> bool:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import attrs
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.cli.setup_install import set_up_web_server
+from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_session import contact_server
-from acme_manager.agent.cli.setup_target import set_up_target
+from acme_manager.agent.cli.setup_target import plan_target_install
 from acme_manager.agent.cli.setup_undo import undo_setups
+from acme_manager.agent.cli.setup_web_server import plan_web_server_install
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import UnfinishedSetup
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
@@ -78,8 +80,8 @@ def _set_up_host(flags: SetupFlags) -> int:
     _reject_flags_of_other_targets(flags, target)
     session = contact_server(places, dialogue, flags)
     if target.id == DEFAULT_TARGET_ID:
-        return set_up_web_server(session, dialogue)
-    return set_up_target(session, target, dialogue)
+        return run_install_command(session, dialogue, partial(plan_web_server_install, session, dialogue))
+    return run_install_command(session, dialogue, partial(plan_target_install, session, target, dialogue))
 
 
 def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:

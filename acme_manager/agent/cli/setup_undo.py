@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from acme_manager.agent.cli.setup_dialogue import confirm, print_comparison, print_edit_diffs
+from acme_manager.agent.cli.setup_dialogue import confirm, describe_comparison, describe_edits, print_lines
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import (
@@ -99,7 +99,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
         for setup in selected_setups:
             setup.delete_undo_record()
     for comparison in comparisons:
-        print_comparison(comparison)
+        print_lines(describe_comparison(comparison))
     _print_removed_targets(previous_config, _load_valid_config(places))
     _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
     if uninstalls:
@@ -218,7 +218,7 @@ def _print_undo_plan(
     certificate_names: str, edits: Sequence[ConfigFileEdit], agent_files: Mapping[Path, str | None], *, uninstalls: bool
 ) -> None:
     print(f"\nThis undoes what the setup changed for {certificate_names}. Your own later edits to the files are kept.")
-    print_edit_diffs(edits)
+    print_lines(describe_edits(edits))
     for path, text in agent_files.items():
         if path.exists():
             print(f"{'Delete' if text is None else 'Restore'} {path}")

@@ -32,6 +32,7 @@ class TargetResult:
 
     lines: Sequence[str]
     is_complete: bool
+    notes: Sequence[str] = ()  # printed before the result
 
 
 class TargetPlan(Protocol):

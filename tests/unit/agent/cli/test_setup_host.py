@@ -14,7 +14,7 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from acme_manager.agent.cli import setup_host, setup_install
+from acme_manager.agent.cli import setup_host, setup_web_server
 from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.phases.apply import PlannedStepResult
@@ -64,7 +64,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     entry = {"issuer": "le", "domain": "a.test"}
     monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
-    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
     monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)  # whatever this machine has there
     monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
@@ -87,7 +87,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 
 def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(setup_install, "detect_web_servers", dict)
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", dict)
     code, output = setup("-yes")
     assert (code, len(output.splitlines())) == (1, 1)
     assert "this host has none of nginx, Apache, HAProxy, Caddy" in output
@@ -129,7 +129,7 @@ def test_summary_says_who_renews_the_certificate(
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
     monkeypatch.setattr(agent_service, "run_host_command", lambda _: "")
-    assert f"is installed and {promise};" in setup("-web-server=none")[1]
+    assert f"is installed and {promise}." in setup("-web-server=none")[1]
 
 
 def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
@@ -189,7 +189,7 @@ def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
     nginx_site.write_text("server { listen 80; server_name a.test; }\n")
     monkeypatch.setattr(caddy, "CONFIG", tmp_path / "Caddyfile")
     caddy.CONFIG.write_text("a.test {\n}\n")
-    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: [web_server])
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: [web_server])
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     assert setup("-yes")[0] == 0
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
@@ -495,7 +495,7 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
-    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: ["haproxy"])
     own = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("own.pem")
     write_certificate(own, "ECDSA", ["www.a.test", "b.test"])
     haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt {own}\n")
@@ -575,7 +575,7 @@ def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
-    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: ["haproxy"])
     old = tmp_path / "old.pem"
     write_certificate(old, "ECDSA", ["*.a.test", "b.test"])
     list_file = tmp_path / "sites.list"
@@ -596,7 +596,7 @@ def test_plain_haproxy_frontend_needs_the_wildcard_only_on_port_80(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, port: int, exit_code: int, left_out: set[str]
 ) -> None:
     monkeypatch.setattr(haproxy, "CONFIG", tmp_path / "haproxy.cfg")
-    monkeypatch.setattr(setup_install, "detect_web_servers", lambda: ["haproxy"])
+    monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: ["haproxy"])
     frontend = "frontend {0}\n  bind {1}\n  use_backend {0} if {{ hdr(host) {0}.a.test }}\n"
     haproxy.CONFIG.write_text(frontend.format("www", ":443 ssl") + frontend.format("admin", f":{port}"))
     file = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")

@@ -1,0 +1,193 @@
+"""Plans the install command for a web server, whose files change in a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from textwrap import indent
+
+from msgspec.structs import replace
+
+from acme_manager.agent.cli.setup_dialogue import describe_comparison, describe_edits
+from acme_manager.agent.cli.setup_install import InstallPlan
+from acme_manager.agent.cli.setup_session import (
+    RETRY_COMMAND,
+    SetupSession,
+)
+from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.setup import certbot
+from acme_manager.agent.setup.agent_files import (
+    AgentInstallation,
+)
+from acme_manager.agent.setup.agent_service import start_agent_service
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
+from acme_manager.agent.setup.new_host import record_left_out_names
+from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
+from acme_manager.agent.setup.targets.model import TargetResult
+from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.transaction.comparison import ComparisonResult
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.setup.web_servers.detection import (
+    NO_WEB_SERVER,
+    WEB_SERVERS,
+    detect_web_servers,
+    get_web_server_name,
+)
+from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.domain.certificates.client_validation import TrustStore
+
+_OTHER_TARGETS_ADVICE = (
+    "For another service, end the command with `sudo sh -s -- -target=container`, or java, mail or files"
+)
+
+
+def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) -> InstallPlan:
+    """Choose the web server, and plan the changes to its files. Raises AcmeManagerError."""
+    setup = session.setup
+    server = _choose_web_server(setup.web_server, prompter)
+    server_name = get_web_server_name(server)
+    plan = plan_host_setup(server, setup.enrollment, session.host, replaces_exact=setup.replace)
+    return InstallPlan(
+        entry=plan.entry,
+        summary=list(_describe_plan(plan)),
+        question=_format_question(plan, server) if server else "",
+        advice_if_declined=[f"{_OTHER_TARGETS_ADVICE}."],
+        config=plan.initial_config,
+        setup=replace(setup, web_server=server_name or NO_WEB_SERVER),
+        begin=partial(_apply_plan, plan, session.host),
+        certificate_files=plan.certificate.paths,
+        reloaded_web_server=server_name if plan.reloads_web_server else "",
+        web_server_files=[edit.path for edit in plan.change.edits],
+    )
+
+
+def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebServerDriver | None:
+    """Return the web server that will use the certificate, or None for `-web-server=none`. Raises Conflict."""
+    if requested_name == NO_WEB_SERVER:
+        return None
+    candidates = (
+        [requested_name]
+        if requested_name in WEB_SERVERS and WEB_SERVERS[requested_name].is_installed
+        else list(detect_web_servers())
+    )
+    if not candidates:
+        supported = ", ".join(server.kind.name for server in WEB_SERVERS.values())
+        raise Conflict(
+            f"this host has none of {supported}. Install one and run "
+            "the install command again. To get only the certificate files, end the install command with "
+            f"`sudo sh -s -- -web-server={NO_WEB_SERVER}`. {_OTHER_TARGETS_ADVICE}"
+        )
+
+    def validate_web_server_name(text: str) -> str:
+        if text not in candidates:
+            raise ValueError(f"'{text}' was not found on this host; choose one of: {', '.join(candidates)}")
+        return text
+
+    question = f"Which web server should use the certificate: {', '.join(candidates)}?"
+    only_candidate = candidates[0] if len(candidates) == 1 else ""
+    return WEB_SERVERS[
+        dialogue.ask_setting("-web-server", question, validate_web_server_name, answer=requested_name or only_candidate)
+    ]
+
+
+@contextmanager
+def _apply_plan(plan: HostSetupPlan, host: HostEnroller, interruption: Interruption) -> Iterator[TargetResult]:
+    with _change_web_server(plan, host, interruption) as comparison:
+        results = list_name_results(plan, comparison.confirmed)
+        outcome = _run_agent(plan, host, plan.final_config, _list_unserved_names(results))
+        lines = [str(result) for result in results]
+        if not plan.server:
+            lines.insert(0, f"  These are its files: {' '.join(plan.certificate.paths)}")
+        yield TargetResult(
+            notes=[*describe_comparison(comparison), *_describe_remaining_work(plan, results, outcome, host.places)],
+            lines=lines,
+            is_complete=all(result.is_complete for result in results),
+        )
+
+
+@contextmanager
+def _change_web_server(
+    plan: HostSetupPlan, host: HostEnroller, interruption: Interruption
+) -> Iterator[ComparisonResult]:
+    if not (plan.server and plan.reloads_web_server):
+        yield ComparisonResult()
+        return
+    transaction = WebServerTransaction(
+        server=plan.server,
+        change=plan.change,
+        trust=TrustStore(read_trusted_roots(host.places.get_certificate_dir())),
+        interruption=interruption,
+        new_file=plan.certificate.file,
+    )
+    try:
+        with transaction.begin() as comparison:
+            yield comparison
+    except (AcmeManagerError, OSError):
+        with suppress(AcmeManagerError, OSError):  # the server should show the result, but the user needs the cause
+            _run_agent(plan, host, plan.fallback_config, plan.certificate.names)
+            start_agent_service(host.places)
+        raise
+
+
+def _run_agent(plan: HostSetupPlan, host: HostEnroller, config: str, left_out: Collection[str]) -> AgentRunResult:
+    places = host.places
+    write_config_file_atomically(places.config, config.encode())
+    receiving = {outcome.name for outcome in plan.change.outcomes if outcome.gets_file(plan.certificate.file)}
+    misrouted = receiving.intersection(plan.change.left_out, left_out)
+    record_left_out_names(places.load_config(pull_only=True).common, plan.entry.identity, left_out, misrouted)
+    return host.run_agent_once()
+
+
+def _list_unserved_names(results: Iterable[NameResult]) -> Sequence[str]:
+    return [result.name for result in results if result.status is NameStatus.NOT_SERVED]
+
+
+def _describe_plan(plan: HostSetupPlan) -> Iterator[str]:
+    if plan.server and plan.change.edits:
+        yield f"\n{plan.server.kind.name} needs these changes to serve {plan.certificate.names[0]}:"
+        yield from describe_edits(plan.change.edits)
+    for note in plan.notes:
+        yield f"\n{note}"
+    reasons = [f"{result.name}: {result.reason}" for result in list_name_results(plan, confirmed=()) if result.reason]
+    if reasons:
+        yield "\n  - ".join(["\nFor these names, you get the files and the lines to add yourself:", *reasons])
+
+
+def _format_question(plan: HostSetupPlan, server: WebServerDriver) -> str:
+    name = plan.certificate.names[0]
+    if plan.reloads_web_server:
+        return f"Install the certificate for {name}, apply these changes and reload {server.kind.name}?"
+    return f"Install the certificate files for {name}, and leave {server.kind.name} unchanged?"
+
+
+def _describe_manual_steps(plan: HostSetupPlan) -> Iterator[str]:
+    assert plan.server is not None
+    kind = plan.server.kind
+    yield f"\nTo configure {kind.name} yourself, use these lines in the name's TLS site, or in its template:"
+    yield indent(plan.server.certificate_lines.format(*plan.certificate.paths), "    ")
+    yield f"Then reload {kind.name}, and verify the result with `sudo acme-manager-client status`."
+    yield f"If you remove the cause instead, run `{RETRY_COMMAND}`."
+    yield f"If this host needs no site for these names, run `{RETRY_COMMAND} -web-server={NO_WEB_SERVER}`."
+
+
+def _describe_remaining_work(
+    plan: HostSetupPlan, results: Sequence[NameResult], outcome: AgentRunResult, places: AgentInstallation
+) -> Iterator[str]:
+    if outcome.problems:
+        yield "\nThe agent also reported these problems on this host:"
+        yield from outcome.problems
+    if plan.reloads_web_server or not plan.server:  # otherwise, the sites may still need certbot's files
+        lineages = certbot.find_superseded_certbot_lineages(
+            places.path, plan.certificate.names, plan.change.previous, plan.change.served_files
+        )
+        if lineages:
+            yield ""
+            yield from certbot.format_stop_renewal_instructions(places.path, lineages)
+    if _list_unserved_names(results):
+        yield from _describe_manual_steps(plan)
