@@ -58,12 +58,17 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
         plan = make_plan()
         record = _build_undo_record(plan, places)
         print_lines(plan.summary)
+        address_change = session.plan_address_change()
+        if address_change:
+            print_lines(address_change.describe())
         if session.flags.dry_run:
             _print_dry_run(record)
             return 0
         if plan.question and not confirm(prompter, plan.question, assume_yes=session.flags.yes):
             print("Nothing was changed. You can run the same command again.", *plan.advice_if_declined, sep="\n")
             return 1
+    if address_change:
+        address_change.apply(places)
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         session.enroll()
         plan.setup.save(places)

@@ -13,12 +13,11 @@ from msgspec.structs import replace
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import AgentRunResult
-from acme_manager.agent.setup.agent_files import (
-    AgentInstallation,
-)
+from acme_manager.agent.run import UNREACHABLE, AgentRunResult
+from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry
+from acme_manager.agent.setup.server_address import ServerAddressChange, plan_server_address_change
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -53,6 +52,12 @@ class SetupSession:
                 with suppress(AcmeManagerError):
                     self.host.submit_enrollment_token(self.enrollment_token, True, str(error))
             raise
+
+    def plan_address_change(self) -> ServerAddressChange | None:
+        """Return the correction of the server's address. A retry corrects nothing, because its address may be older."""
+        if not self.enrollment_token:
+            return None
+        return plan_server_address_change(self.host.places, ServerAddress(self.setup.url, self.setup.pinned_key))
 
     def enroll(self) -> None:
         """Use up the enrollment token, and save the agent's connection settings. Raises AcmeManagerError."""
@@ -109,6 +114,11 @@ def install_certificate_files(
     write_config_file_atomically(host.places.config, config.encode())
     is_new = not any(file.exists() for file in entry.files)  # so no site can serve the certificate yet
     outcome = host.run_agent_once(entry.identity if is_new else "")
+    if outcome.exit_code == UNREACHABLE:
+        raise Conflict(
+            f"the agent can't get its certificates from the server: {outcome.problems[-1]}\nThis command has reached "
+            f"the server at {host.url}. Check the agent's URL, TLS and proxy settings in {host.places.defaults}."
+        )
     installed = _find_server_certificate(outcome, entry.identity)
     if installed and installed.key != entry.certificate_key:
         raise Conflict(

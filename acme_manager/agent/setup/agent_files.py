@@ -37,7 +37,7 @@ from acme_manager.common.installation.files import (
     set_variable_in_env_text,
 )
 from acme_manager.common.net.proxy_config import get_proxy_variables, select_proxy_for_url
-from acme_manager.common.portable.server_url import normalize_server_url
+from acme_manager.common.portable.server_url import API_PATH, normalize_server_url
 from acme_manager.common.util.files import ChildPathDescriptor, read_text_file, write_text_atomically
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
@@ -52,11 +52,22 @@ _SAFE_PATH_PATTERN = re.compile(r"[\w./*@:+-]+")
 _AGENT_UNIT_FILES = [f"{prefix}/systemd/system/acme-manager-client.service" for prefix in ("usr/lib", "etc")]
 _SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
 _PIN_FLAG = "client.tls-pinned-key"
+_URL_VARIABLE = "ACME_MANAGER_URL"
+_MANUAL_CONNECTION_SETTINGS = frozenset(
+    {"client.manager-url", "client.tls-ca-file", "ACME_MANAGER_CA_FILE", "ACME_MANAGER_PINNED_KEY"}
+)
 _PULL_FLAG = "client.pull-only"
 AGENT_SERVICE = "acme-manager-client"
 """The name of the agent's systemd service, and of its package."""
 CERT_FLAG = "client.tls-cert-file"
 KEY_FLAG = "client.tls-key-file"
+
+
+class ServerAddress(msgspec.Struct, frozen=True):
+    """The server's URL without the API's path, and its key pin. Without a pin, the system's CAs verify the server."""
+
+    url: str
+    pinned_key: str
 
 
 @attrs.frozen
@@ -96,11 +107,28 @@ class AgentInstallation:
             return ""
         return clean_pasted_secret(read_text_file(self.token))
 
+    def read_server_address(self) -> ServerAddress | None:
+        """Return the address that an install command has written. Raises Conflict.
+
+        Returns None on a new host, and if an administrator has configured the connection, as with several URLs.
+        """
+        settings = {**self._read_service_variables(), **self._read_service_flag_values()}
+        url = settings.get(_URL_VARIABLE, "")
+        pin = settings.get(_PIN_FLAG, "")
+        has_several_values = re.search(r"[\s,;]", url + pin)
+        if not url or has_several_values or settings.keys() & _MANUAL_CONNECTION_SETTINGS:
+            return None
+        return ServerAddress(url.removesuffix(API_PATH), pin)
+
+    def write_server_address(self, address: ServerAddress) -> None:
+        """Set the server's URL and key pin for the service."""
+        self._update_service_variables({_URL_VARIABLE: f"{address.url}{API_PATH}"})
+        self._update_service_flags({_PIN_FLAG: address.pinned_key})
+
     def write_server_connection_settings(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
         """Write the server URL, key pin, API token and proxy settings. Only root can read the token and passwords."""
         self.token.parent.mkdir(parents=True, exist_ok=True)
-        self._update_service_variables({"ACME_MANAGER_URL": f"{url}/api/v1"})
-        self._update_service_flags({_PIN_FLAG: pin})
+        self.write_server_address(ServerAddress(url, pin))
         if self.has_request_entries():  # the token of an install command can't request certificates
             self._update_service_flags({_PULL_FLAG: True})
         proxy = select_proxy_for_url(url, environ)
@@ -112,22 +140,33 @@ class AgentInstallation:
 
     def read_client_certificate_paths(self) -> tuple[str, str]:
         """Return the files of the client certificate and its key in the service's flags; empty if there are none."""
-        values = {name: words[-1].rpartition("=")[2] for name, words in self._read_service_flags()}
+        values = self._read_service_flag_values()
         return values.get(CERT_FLAG, ""), values.get(KEY_FLAG, "")
 
     def write_client_certificate_flags(self, certificate_file: str, key_file: str) -> None:
         """Configure the service to authenticate with a client certificate."""
         self._update_service_flags({CERT_FLAG: certificate_file, KEY_FLAG: key_file})
 
-    def _read_service_flags(self) -> Sequence[tuple[str, list[str]]]:
-        """Return the service's flags: the name of each, and its one or two words. Raises Conflict."""
+    @contextmanager
+    def _reporting_unreadable_defaults(self) -> Iterator[None]:
         try:
-            variables = dotenv.read_dotenv(self.defaults, literal=True) if self.defaults.exists() else {}
-            words = shlex.split(variables.get(FLAGS_VARIABLE, ""))
+            yield
         except ValueError as error:
             raise Conflict(
                 f"{self.defaults} can't be read: {error}. Fix the file, and run this command again"
             ) from None
+
+    def _read_service_variables(self) -> Mapping[str, str]:
+        with self._reporting_unreadable_defaults():
+            return dotenv.read_dotenv(self.defaults, literal=True) if self.defaults.exists() else {}
+
+    def _read_service_flag_values(self) -> Mapping[str, str]:
+        return {name: "=".join(words).partition("=")[2] for name, words in self._read_service_flags()}
+
+    def _read_service_flags(self) -> Sequence[tuple[str, list[str]]]:
+        """Return the service's flags: the name of each, and its one or two words. Raises Conflict."""
+        with self._reporting_unreadable_defaults():
+            words = shlex.split(self._read_service_variables().get(FLAGS_VARIABLE, ""))
         flags: list[tuple[str, list[str]]] = []
         for word in words:
             if word.startswith("-") or not flags:
@@ -339,6 +378,11 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
     def read_saved_copies(self, path: Path) -> tuple[str | None, str | None]:
         """Return a file's text before and after this setup. None stands for a missing file."""
         return self._read_saved_copy(_BEFORE_DIR, path), self._read_saved_copy(_AFTER_DIR, path)
+
+    def list_saved_installations(self, places: AgentInstallation) -> Sequence[AgentInstallation]:
+        """Return the copies of the agent's files from before and after this setup."""
+        root = places.path.absolute()
+        return [AgentInstallation(self._get_saved_copy_path(stage, root)) for stage in (_BEFORE_DIR, _AFTER_DIR)]
 
     def delete_undo_record(self) -> None:
         """Delete the file copies and the metadata of this setup."""

@@ -19,7 +19,7 @@ from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.phases.apply import PlannedStepResult
 from acme_manager.agent.planning.model import CertificatePlanInput
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup import agent_service, plan
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
@@ -31,6 +31,7 @@ from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
+from acme_manager.common.config import dotenv
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.support.self_signed import write_certificate
@@ -194,6 +195,60 @@ def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
     assert setup("-yes")[0] == 0
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert entry.get("check") == check
+
+
+def offer_to_enrolled_host(monkeypatch, root, name):
+    offer(monkeypatch, root, name, "ECDSA")
+    enrollment = replace(HostEnroller.submit_enrollment_token(), token="")
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+
+
+@pytest.mark.usefixtures("nginx_site")
+@pytest.mark.parametrize("new_pin", ["", "sha256//old=", "sha256//new="])
+def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_correction(
+    setup, tmp_path, monkeypatch, new_pin
+):
+    places = AgentInstallation(tmp_path)
+    offer(monkeypatch, tmp_path, "first", "ECDSA")
+    assert setup("-web-server=none", "-pinned-key=sha256//old=")[0] == 0
+    offer_to_enrolled_host(monkeypatch, tmp_path, "second")
+    flags = ("-web-server=none", "-server=https://new.test", f"-pinned-key={new_pin}")
+    output = setup(*flags, "-dry-run")[1]
+    assert "https://acme.test -> https://new.test" in output
+    assert ("sha256//old= ->" in output) == (new_pin != "sha256//old=")
+    assert "new.test" not in places.defaults.read_text()
+
+    assert setup(*flags)[0] == 0
+    assert setup("-undo", "-yes")[0] == 0
+    variables = dotenv.read_dotenv(places.defaults)
+    assert variables["ACME_MANAGER_URL"] == "https://new.test/api/v1"
+    assert variables["FLAGS"].partition("=")[2] == new_pin
+    assert setup("-undo", "-yes")[0] == 0
+    assert not places.defaults.exists()
+
+
+@pytest.mark.usefixtures("nginx_site")
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "ACME_MANAGER_URL=https://a.test,https://b.test\n",
+        "ACME_MANAGER_URL=https://a.test\nFLAGS=-client.tls-ca-file=/ca.pem\n",
+        "FLAGS=-client.manager-url=https://a.test\n",
+    ],
+)
+def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_server(
+    setup, tmp_path, monkeypatch, settings
+):
+    places = AgentInstallation(tmp_path)
+    offer(monkeypatch, tmp_path, "first", "ECDSA")
+    assert setup("-web-server=none")[0] == 0
+    places.defaults.write_text(settings)
+    offer_to_enrolled_host(monkeypatch, tmp_path, "first")
+    outcome = AgentRunResult(problems=["no server answered"], exit_code=UNREACHABLE)
+    monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
+    code, output = setup("-web-server=none")
+    assert (code, places.defaults.read_text()) == (1, settings)
+    assert str(places.defaults) in output
 
 
 def read_left_out_names(root: Path) -> set[str]:
