@@ -84,7 +84,7 @@ certificate:
     # rollback: false            # true: restore the previous version if post_cmd_run fails
     # exports:                   # a folder with its own owner and hook for each service
     #   - folder: /etc/ssl/acme-manager/app
-    #     post_cmd_run: systemctl restart app
+    #     post_cmd_run: systemctl try-restart app
     # destinations: [nas]
     # device_key: false          # true: the destination generates the private key itself
 

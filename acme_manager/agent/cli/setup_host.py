@@ -66,7 +66,10 @@ def main(words: Sequence[str]) -> int:
 
 def _reload_web_server(server: WebServerDriver) -> int:
     server.require_safe_to_run(())
-    server.test_and_reload()
+    if server.is_running:  # the reload commands of Apache and HAProxy would start a stopped web server
+        server.test_and_reload()
+    else:
+        print(f"{server.kind.name} is not running, and will read the certificate when it starts.")
     return 0
 
 

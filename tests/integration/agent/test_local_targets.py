@@ -25,6 +25,11 @@ pytestmark = pytest.mark.starts_first
 CERTIFICATE = {"issuer": "dev", "domain": "demo.example.test"}  # the first certificate in development mode
 PASSWORD = "s3cret-for-the-keystore"
 DROP_INS = "/etc/systemd/system/acme-manager-client.service.d"
+DOCKER = """#!/bin/sh
+[ "$2" = inspect ] || exec systemctl "$1" "container-$2"
+systemctl cat "container-$5" >/dev/null || exit
+systemctl is-active --quiet "container-$5" && echo true || echo false
+"""
 PREPARE = f"""
 systemd-run --quiet --property=StandardOutput=file:/srv/server {sys.prefix}/bin/acme-manager-server -dev
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
@@ -33,7 +38,7 @@ echo '127.0.0.1 localhost' >/etc/hosts
 echo {PASSWORD} >/root/password
 for folder in /usr/bin /usr/local/bin; do
     rm -f $folder/docker
-    printf '#!/bin/sh\\nexec systemctl "$1" "container-$2"\\n' | install /dev/stdin $folder/docker
+    echo {shlex.quote(DOCKER)} | install /dev/stdin $folder/docker
 done
 touch /etc/dovecot/private/dovecot.pem /etc/dovecot/private/dovecot.key  # usually from the package ssl-cert
 systemctl daemon-reload
@@ -109,11 +114,13 @@ def configure_container(host: Host, output: str) -> None:
         f"exec setpriv --reuid=4711 --regid=4711 --clear-groups {program}"
     )
     host.add_service("container-app", f"ExecStart=unshare --mount sh -ec '{script}'")
+    host.machine.run("docker start app")
 
 
 def configure_java(host: Host, output: str) -> None:
     host.append("/opt/Shop.java", JAVA_SERVICE)
     host.append("/opt/options", read_printed_lines(output, "default keystore").replace("YOUR_PASSWORD", PASSWORD))
+    host.machine.run("systemctl start shop")
 
 
 def configure_mail(host: Host, output: str) -> None:

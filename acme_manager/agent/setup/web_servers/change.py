@@ -224,10 +224,12 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _read_process_name(proc_dir: Path) -> str:
+    """Return a process's name; empty if the process has exited. A container without init keeps such zombies."""
     try:
-        return (proc_dir / "comm").read_text().strip()
-    except OSError:  # the process has exited
+        pid_and_name, _, fields = (proc_dir / "stat").read_text(errors="replace").rpartition(") ")
+    except OSError:
         return ""
+    return "" if fields.startswith("Z") else pid_and_name.partition("(")[2]
 
 
 def read_text_losslessly(path: Path) -> str:
