@@ -1,7 +1,7 @@
 """Collects the tests once, and runs them in forked workers, so that some compute while others wait for real servers.
 
-pytest-xdist is not an option: each of its workers collects all tests again, and tests here kill process groups, which
-would include its workers.
+pytest-xdist is not an option: each of its workers collects all tests again, and it can neither limit the number of
+concurrent clusters nor lower the priority of the tests that only compute.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner import precompiler
 from tests.runner.controller import Controller
 from tests.runner.groups import SELECTIONS
 from tests.runner.results import Results
@@ -29,7 +28,7 @@ def main() -> int:
     controller = Controller(selection.groups, results)
     print("Collecting tests", flush=True)
     selection_options = (f"--override-ini=testpaths={' '.join(selection.folders)}", "-m", selection.markers)
-    status = pytest.main([*_QUIET_OPTIONS, *selection_options, *pytest_arguments], plugins=[controller, precompiler])
+    status = pytest.main([*_QUIET_OPTIONS, *selection_options, *pytest_arguments], plugins=[controller])
     if controller.is_worker:
         return status
 

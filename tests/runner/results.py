@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     import pytest
 
+_SLOWEST_FILE_COUNT = 20
+
 
 @attrs.define(eq=False)
 class Results:
@@ -67,7 +69,12 @@ class Results:
         print(f"[{minutes:2}:{seconds:02}] {counts}, {details}", flush=True)
 
     def print_summary(self) -> None:
-        """Print the failed tests, the reasons for skips, and last the total."""
+        """Print the CPU times, the failed tests, the reasons for skips, and last the total."""
+        suite_seconds = Counter[str]()
+        for file, cpu_seconds in self._cpu_seconds.items():
+            suite_seconds[_find_suite(file)] += cpu_seconds
+        _print_cpu_table("Suite", suite_seconds.most_common())
+        _print_cpu_table("Slowest files", self._cpu_seconds.most_common(_SLOWEST_FILE_COUNT))
         self.print_progress(f"{read_cpu_seconds():.0f} CPU seconds")
         for name in sorted(self.failed):
             print(f"FAILED {name}")
@@ -82,3 +89,19 @@ class Results:
             table.write("wall_seconds\tcpu_seconds\tfile\n")
             for file, cpu_seconds in self._cpu_seconds.most_common():
                 table.write(f"{self._wall_seconds[file]:.2f}\t{cpu_seconds:.2f}\t{file}\n")
+
+
+def _find_suite(file: str) -> str:
+    """Return a test file's folder directly below `tests`, or one level deeper for unit and integration tests."""
+    folders = file.split("/")[:-1]
+    depth = 3 if file.startswith(("tests/unit/", "tests/integration/")) else 2
+    return "/".join(folders[:depth])
+
+
+def _print_cpu_table(heading: str, rows: list[tuple[str, float]]) -> None:
+    if not rows:
+        return
+    print(f"CPU seconds  {heading}")
+    for name, cpu_seconds in rows:
+        print(f"{cpu_seconds:11.1f}  {name}")
+    print()

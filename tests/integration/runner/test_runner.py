@@ -106,6 +106,32 @@ def test_each_test_is_collected_once_runs_once_and_counts_once(tmp_path):
     assert (tmp_path / "timings").read_text().split()[2::3] == ["file", "tests/unit/test_a.py"]
 
 
+def test_summary_lists_cpu_time_of_suites_and_files_with_child_processes(tmp_path):
+    computing = """
+        def test_computes_in_a_child():
+            if os.fork() == 0:
+                while time.process_time() < 0.3:
+                    pass
+                os._exit(0)
+            os.wait()
+    """
+    sources = {"simulation/ring/test_a.py": PASSING, "unit/x/test_b.py": computing, "unit/x/y/test_c.py": computing}
+    _, lines = run(tmp_path, sources, "all")
+    suites = parse_cpu_table(lines, "Suite")
+    files = parse_cpu_table(lines, "Slowest files")
+    assert list(suites) == ["tests/unit/x", "tests/simulation"]
+    assert suites["tests/unit/x"] >= 0.6
+    assert files.keys() == {f"tests/{name}" for name in sources}
+    assert list(files.values()) == sorted(files.values(), reverse=True)
+    assert lines[-1] == "3 passed, 0 failed, 0 skipped"
+
+
+def parse_cpu_table(lines, heading):
+    start = lines.index(f"CPU seconds  {heading}") + 1
+    rows = [line.split() for line in lines[start : lines.index("", start)]]
+    return {name: float(seconds) for seconds, name in rows}
+
+
 @pytest.mark.parametrize(("selection", "count"), [("usual", 1), ("all", 3)])
 def test_only_all_runs_exhaustive_tests_and_new_folders(tmp_path, selection, count):
     sources = {"unit/test_a.py": f"{PASSING}\n@pytest.mark.exhaustive\ndef test_b(): pass", "new/test_c.py": PASSING}
