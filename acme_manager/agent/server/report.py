@@ -115,11 +115,13 @@ def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[Manual
 
 
 def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
-    """Return the request body. If hundreds of certificates fail, the facts must not get the whole report rejected."""
-    body = host_report.host_report_to_json(report)
-    if len(json.dumps(body, separators=(",", ":"))) <= _MAX_BYTES_WITH_FACTS:
-        return body
-    return host_report.host_report_to_json(report.without_facts())
+    """Return the request body. Optional details of hundreds of certificates must not get the report rejected."""
+    without_services = report.without_services()
+    for candidate in (report, without_services):
+        body = host_report.host_report_to_json(candidate)
+        if len(json.dumps(body, separators=(",", ":"))) <= _MAX_BYTES_WITH_FACTS:
+            return body
+    return host_report.host_report_to_json(without_services.without_facts())
 
 
 class HostReportSender:

@@ -123,6 +123,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | certificates in host reports have `pending_until`; older nodes would count such a delivery as failed |
 | 34 | endpoints have `confirmed_addresses`; older leaders would drop the field |
 | 34 | an offboarding in progress has `demoted_uid`; older leaders would not finish the demotion |
+| 34 | certificates in host reports can name their `services`, only for display; older nodes work without this |
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ MAX_NAMES_CHARACTERS = 1000
 MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
 MAX_FAULTS = 20  # of one certificate
+MAX_SERVICES = 20  # of one certificate
 MAX_SITES_OR_PORTS = 100  # of one fault
 MAX_PENDING_TIME = timedelta(days=7)  # that a destination may take to apply a certificate
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
@@ -109,6 +110,20 @@ class ServedCertificateProbe:
 
 
 @attrs.frozen(kw_only=True)
+class ReportedService:
+    """A service that uses an installed certificate. Its hook may contain secrets, and is never reported.
+
+    `check`, `served` and `unseen` are as for the certificate, but describe only this service. They are omitted for a
+    service that the agent does not check, and for a certificate's only service, which has the certificate's results.
+    """
+
+    name: str = ""
+    check: str = ""
+    served: ServedCertificateProbe | None = None
+    unseen: str = ""
+
+
+@attrs.frozen(kw_only=True)
 class InstalledCertificate:
     """A certificate that is installed on a host, with the result of the deployment verification.
 
@@ -124,6 +139,8 @@ class InstalledCertificate:
       by commas.
     - `pending_until`: for a destination that applies certificates later, the time until which another certificate in
       `served` is no failure, in RFC 3339. A time more than 7 days ahead has no effect.
+    - `services`: up to 20 services that use the certificate. The server only displays them: health and alerts follow
+      from `served` and `unseen`, which cover all services. Earlier releases omit and ignore the field.
     """
 
     issuer: str = ""
@@ -140,6 +157,7 @@ class InstalledCertificate:
     keep_key: bool = False
     extra_names: str = ""
     pending_until: str = ""
+    services: tuple[ReportedService, ...] = ()
 
     @property
     def endpoint(self) -> str:
@@ -170,6 +188,17 @@ class InstalledCertificate:
         if self.served is None or not (self.served.why or self.served.faults):
             return False
         return bool(self.served.list_faults(ServiceFaultCode.MISSING_CHAIN))
+
+    def with_services(self, services: Iterable[ReportedService]) -> InstalledCertificate:
+        """Return the entry with its services, within the limits of a report. Failing services come first."""
+        ordered = sorted(services, key=lambda service: service.served is None or service.served.ok)
+        if len(ordered) == 1:  # the usual case must not double the size of reports
+            ordered = [ReportedService(name=ordered[0].name)]
+        reported = (
+            attrs.evolve(service, name=_fit_text_field(service.name), check=_fit_text_field(service.check))
+            for service in ordered[:MAX_SERVICES]
+        )
+        return attrs.evolve(self, services=tuple(reported))
 
     def without_facts(self) -> InstalledCertificate:
         """Return the entry as a release before format 32 knows it."""
@@ -230,6 +259,11 @@ class AgentHostReport:
         certificates = tuple(installed.without_facts() for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates, manual_steps=())
 
+    def without_services(self) -> AgentHostReport:
+        """Return the report with only the combined result of each certificate's services."""
+        certificates = tuple(attrs.evolve(installed, services=()) for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates)
+
     def without_pending_deliveries(self) -> AgentHostReport:
         """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
         certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
@@ -256,6 +290,7 @@ for _report_class in (
     ServiceFault,
     ManualStep,
     ServedCertificateProbe,
+    ReportedService,
     InstalledCertificate,
     UnmanagedCertificate,
     InstalledCrl,
@@ -370,10 +405,29 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
     if not installed.name and not (installed.issuer and installed.domain):
         missing = "domain" if installed.issuer else "issuer"
         yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
-    yield from _validate_text_fields(path, _select_text_fields(installed))
-    if installed.served is not None:
-        yield from _validate_text_fields(f"{path}served/", _select_text_fields(installed.served))
-        yield from _validate_faults(installed.served.faults or (), f"{path}served/faults")
+    yield from _validate_texts_and_probe(installed, path)
+    yield from _validate_services(installed.services, f"{path}services")
+
+
+def _validate_services(services: Collection[ReportedService], path: str) -> Iterable[ValidationError]:
+    if len(services) > MAX_SERVICES:
+        yield ValidationError(path, f"'{path}' has {len(services)} elements; at most {MAX_SERVICES} are allowed")
+        return
+    for index, service in enumerate(services):
+        if not service.name:
+            yield ValidationError(f"{path}/{index}/name", f"'{path}/{index}/name' is missing")
+        yield from _validate_texts_and_probe(service, f"{path}/{index}/")
+
+
+def _validate_texts_and_probe(part: InstalledCertificate | ReportedService, path: str) -> Iterable[ValidationError]:
+    yield from _validate_text_fields(path, _select_text_fields(part))
+    if part.served is not None:
+        yield from _validate_text_fields(f"{path}served/", _select_text_fields(part.served))
+        yield from _validate_faults(part.served.faults or (), f"{path}served/faults")
+
+
+def _fit_text_field(text: str) -> str:
+    return "".join(character if character.isprintable() else "?" for character in text[:_MAX_FIELD_CHARACTERS])
 
 
 def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:
@@ -394,10 +448,16 @@ def _is_rfc3339_time(text: str) -> bool:
         return False
 
 
+def _build_probe_key(served: ServedCertificateProbe | None) -> tuple[object, ...] | None:
+    return None if served is None else (served.ok, served.why, served.serial, served.fingerprint, served.faults)
+
+
 def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]:
     # Written out, because a host may have a thousand certificates.
-    served = installed.served
-    probe = None if served is None else (served.ok, served.why, served.serial, served.fingerprint, served.faults)
+    services = tuple(
+        (service.name, service.check, _build_probe_key(service.served), service.unseen)
+        for service in installed.services
+    )
     version = installed.fingerprint, installed.serial, installed.installed_at
     return (
         installed.issuer,
@@ -405,13 +465,14 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         installed.name,
         version,
         installed.check,
-        probe,
+        _build_probe_key(installed.served),
         installed.unseen,
         installed.listed,
         installed.only_installs,
         installed.keep_key,
         installed.extra_names,
         installed.pending_until,
+        services,
     )
 
 
