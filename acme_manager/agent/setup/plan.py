@@ -113,7 +113,7 @@ def plan_host_setup(
     notes = [
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
         *change.warnings,
-        *format_key_algorithm_notes(change.previous, new.algorithm),
+        *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
         *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
     ]
     return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)

@@ -204,6 +204,20 @@ def _translate_probe_errors(check: ProbeTarget) -> Iterator[None]:
         raise TlsUnavailable(_describe_probe_error(error)) from error
 
 
+async def fetch_tls12_certificate(check: ProbeTarget, name: str, key_type: str) -> LeafCertificate:
+    """Return the certificate that a client gets if it accepts only one key type, and at most TLS 1.2.
+
+    Unlike `fetch_served_certificate`, this starts no process after a refusal. Raises the same errors.
+    """
+    with _translate_probe_errors(check):
+        return await _handshake_with_cipher_suites(check, name, key_type)
+
+
+async def _handshake_with_cipher_suites(check: ProbeTarget, name: str, key_type: str) -> LeafCertificate:
+    handshake = partial(fetch_leaf_by_handshake, protocol=check.application_protocol, key_type=key_type)
+    return await _connect_and_handshake(check, name, handshake)
+
+
 async def _fetch_certificate_for_key_type(check: ProbeTarget, name: str, key_type: str) -> LeafCertificate:
     if check.protocol == "mysql":  # MySQL has one certificate, and blocks hosts whose handshakes fail
         raise TlsHandshakeRefused(
@@ -211,9 +225,7 @@ async def _fetch_certificate_for_key_type(check: ProbeTarget, name: str, key_typ
             "on it. Remove the MySQL 'check' from the certificate that MySQL does not use"
         )
     with suppress(trio.BrokenResourceError):
-        return await _connect_and_handshake(
-            check, name, partial(fetch_leaf_by_handshake, protocol=check.application_protocol, key_type=key_type)
-        )
+        return await _handshake_with_cipher_suites(check, name, key_type)
     try:  # the server may offer only TLS 1.3
         leaf = await _connect_and_handshake(
             check, name, partial(fetch_leaf_for_key_type_in_subprocess, key_type=key_type)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -117,6 +118,23 @@ def test_site_that_was_broken_or_restricted_blocks_nothing(host, lines, listen):
     result = host.install()
     assert NAME in {outcome.name for outcome in result.confirmed}
     assert (result.differences, result.not_compared) == ([], [])
+
+
+def test_lost_second_key_type_is_rolled_back(host, monkeypatch):
+    monkeypatch.setattr(comparison.SiteComparison, "_wait_for_reload", AsyncMock())
+    ecdsa = host.server.folder / "ecdsa.pem"
+    write_certificate(ecdsa, "ECDSA", [NAME])
+    host.start(f"ssl_certificate {ecdsa}; ssl_certificate_key {ecdsa};")
+    with pytest.raises(ChangeRolledBack, match=r"(?s)support only RSA can no longer connect.*answer as before"):
+        host.install("/old.pem", "/agent/new.pem")
+
+
+def test_second_key_type_that_the_plan_did_not_predict_is_reported(host, monkeypatch):
+    monkeypatch.setattr(comparison.SiteComparison, "_wait_for_reload", AsyncMock())
+    old = host.server.folder / "old.pem"
+    host.start("return 200;")
+    result = host.install("return 200;", f"return 200; ssl_certificate {old}; ssl_certificate_key {old};")
+    assert [text for text in result.differences if NAME in text and "another certificate than planned" in text]
 
 
 def test_other_difference_is_reported(host):

@@ -45,6 +45,21 @@ def test_certificate_that_is_expired_or_alone_and_unmanaged_is_replaced_with_a_n
     assert [file for file in (old, other, new) if str(file) in server.config.read_text()] == [new]
 
 
+async def test_note_names_the_certificate_that_haproxy_still_loads_with_its_folder(tmp_path, monkeypatch):
+    server = WebServer("haproxy", tmp_path, monkeypatch)
+    old, old_der = certificate(server, "certs/old", "RSA")
+    new, new_der = certificate(server, "agent/new", "ECDSA")
+    server.configure(old.parent)
+    notes = server.install(new, "ECDSA")
+    assert await server.served() == (old_der, new_der)
+    assert f"will still get {old}" in notes
+    assert "can no longer connect" not in notes
+
+    old.unlink()  # as the note advises
+    async with server.running():
+        assert server.fetch_certificate(NAME) == new_der
+
+
 async def test_nginx_site_keeps_the_other_key_type_that_it_has_inherited(tmp_path, monkeypatch):
     server = WebServer("nginx", tmp_path, monkeypatch)
     (rsa, rsa_der), (old, _) = certificate(server, "a", "RSA"), certificate(server, "b", "ECDSA")

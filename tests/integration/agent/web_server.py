@@ -122,7 +122,7 @@ class WebServer:
     def install(self, file, algorithm):
         """Make the change of the install command, and return its notes on key algorithms."""
         change = self.apply(self.describe(file, algorithm))
-        return "\n".join(format_key_algorithm_notes(change.previous, algorithm))
+        return "\n".join(format_key_algorithm_notes(change.previous, algorithm, change.list_files_beside(file)))
 
     @asynccontextmanager
     async def running(self):

@@ -15,6 +15,7 @@ from acme_manager.domain.certificates.verdict import REJECTION_CODES, VerdictCod
 _MIN_REDIRECT_STATUS = 300
 _MIN_ERROR_STATUS = 400
 _UNTRUSTED_CODES = REJECTION_CODES | {VerdictCode.UNKNOWN_ROOT}
+_LOST_KEY_TYPE = "clients that support only {key_type} can no longer connect"
 
 Visits = Mapping[NameOutcome, Visit]
 
@@ -49,6 +50,9 @@ class VisitComparer:
             return _describe_new_error(plain, after) if is_comparable else ""
         for client in sorted(before.leaves.keys() & after.errors.keys()):
             return f"{client} clients can no longer connect ({after.errors[client]}){_advise_key_type(outcome)}"
+        for key_type in self._list_lost_key_types(outcome):
+            if any(file.algorithm == key_type and file.match(outcome.name) for file in outcome.after):
+                return _LOST_KEY_TYPE.format(key_type=key_type)
         if before.requests_client_certificate and not after.requests_client_certificate and not outcome.gains_site:
             return "the site no longer requests a client certificate"
         is_as_on_port_80 = outcome.gains_site and after.status == self._pages_before.get(plain_url, before).status
@@ -114,10 +118,18 @@ class VisitComparer:
             yield f"the new HTTPS site redirects to {after.location}: change that redirect to https://"
         if outcome.gains_site or outcome.is_new_address or _is_planned_fallthrough(outcome):
             return
+        for key_type in self._list_lost_key_types(outcome):
+            if all(file.algorithm != key_type for file in outcome.before):  # otherwise, the plan has announced this
+                yield _LOST_KEY_TYPE.format(key_type=key_type)
         if before.response != after.response:
             yield f"{after.response} instead of {before.response}"
         if after.requests_client_certificate and not before.requests_client_certificate:
             yield "the site now requests a client certificate"
+
+    def _list_lost_key_types(self, outcome: NameOutcome) -> list[str]:
+        """Return the key types that a name no longer gets, while the name still gets a certificate."""
+        remaining = self._after[outcome].list_key_types(outcome.name)
+        return sorted(self._before[outcome].list_key_types(outcome.name) - remaining) if remaining else []
 
     def _is_left_without_certificate(self, outcome: NameOutcome) -> bool:
         """Return True if the plan has removed a name's last certificate, and no default replaces that certificate.

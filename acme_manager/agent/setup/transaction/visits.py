@@ -16,13 +16,15 @@ from acme_manager.common.tls_probe.handshake import (
     PROXY_HEADER,
     TlsStream,
     fetch_served_certificate,
+    fetch_tls12_certificate,
     inspect_handshake,
     open_tcp_connection,
 )
-from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.leaf import ECDSA, RSA, LeafCertificate
 from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _TLS_VERSIONS = {"TLS 1.3": ssl.TLSVersion.TLSv1_3, "TLS 1.2": ssl.TLSVersion.TLSv1_2}
 _RESPONSE_TIMEOUT_SECONDS = 3.0
@@ -43,6 +45,10 @@ class Visit:
         """The fingerprints of the served certificates."""
         return {leaf.fingerprint for leaf in self.leaves.values()}
 
+    def list_key_types(self, name: str) -> set[str]:
+        """Return the key types of the served certificates that cover a name."""
+        return {leaf.key_type for leaf in self.leaves.values() if is_name_covered(leaf.names, name)}
+
     @property
     def response(self) -> str:
         """The HTTP response, for display."""
@@ -51,8 +57,11 @@ class Visit:
         return f"status {self.status} to {self.location}" if self.location else f"status {self.status}"
 
 
-async def visit_tls_site(target: ProbeTarget, name: str, key_types: Collection[str]) -> Visit:
-    """Connect with each TLS version, and for each of the `key_types` that an ordinary client doesn't get."""
+async def visit_tls_site(target: ProbeTarget, name: str, expected_key_types: Collection[str]) -> Visit:
+    """Connect with each TLS version, and for each key type that an ordinary client doesn't get.
+
+    With TLS 1.3, asking for a key type takes a process, so only the `expected_key_types` are requested that way too.
+    """
     visit = Visit()
 
     async def request_once(stream: TlsStream) -> None:
@@ -65,9 +74,16 @@ async def visit_tls_site(target: ProbeTarget, name: str, key_types: Collection[s
             visit.requests_client_certificate |= is_requested
         except (TlsUnavailable, *UNREADABLE_X509) as error:
             visit.errors[client] = str(error)
-    for key_type in set(key_types) - {leaf.key_type for leaf in visit.leaves.values()}:
+    if not (visit.list_key_types(name) or expected_key_types):
+        return visit
+    for key_type in {RSA, ECDSA} - {leaf.key_type for leaf in visit.leaves.values()}:
         with suppress(TlsUnavailable, ProbeInconclusive, *UNREADABLE_X509):
-            visit.leaves[key_type] = await fetch_served_certificate(target, name, key_type)
+            if key_type in expected_key_types:
+                visit.leaves[key_type] = await fetch_served_certificate(target, name, key_type)
+                continue
+            leaf = await fetch_tls12_certificate(target, name, key_type)
+            if is_name_covered(leaf.names, name):  # and is not the default certificate of another site
+                visit.leaves[key_type] = leaf
     return visit
 
 

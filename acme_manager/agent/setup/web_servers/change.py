@@ -117,6 +117,11 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
             if is_name_covered(certificate.names, outcome.name)
         )
 
+    def list_files_beside(self, file: Path) -> frozenset[Path]:
+        """Return the certificate files that any name gets together with this file after the change."""
+        shared = (outcome for outcome in self.outcomes if outcome.gets_file(file))
+        return frozenset(certificate.path for outcome in shared for certificate in outcome.after)
+
 
 class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     """Detects, configures and reloads one kind of web server.

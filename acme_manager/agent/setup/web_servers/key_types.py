@@ -152,12 +152,22 @@ def read_leaf_certificate(file: Path) -> LeafCertificateInfo | None:
         return None
 
 
-def format_key_algorithm_notes(previous: Iterable[SiteCertificate], algorithm: str) -> Sequence[str]:
-    """Return notes on which certificates stay beside the new one, and which clients lose access to the site."""
+def format_key_algorithm_notes(
+    previous: Iterable[SiteCertificate], algorithm: str, served_beside: Collection[Path]
+) -> Sequence[str]:
+    """Return notes on which certificates stay beside the new one, and which clients lose access to the site.
+
+    `served_beside` has the files that the web server will serve together with the new certificate. The change can't
+    remove a file that is loaded with its folder, or that other names need.
+    """
     if not algorithm:
         return []
     previous = [certificate for certificate in previous if certificate.algorithm not in {"", algorithm}]
-    remaining = {certificate.algorithm for certificate in previous if certificate.is_retained}
+    remaining = {
+        certificate.algorithm
+        for certificate in previous
+        if certificate.is_retained or certificate.path in served_beside
+    }
     notes = []
     for certificate in previous:
         other = certificate.algorithm
@@ -167,6 +177,12 @@ def format_key_algorithm_notes(previous: Iterable[SiteCertificate], algorithm: s
         elif certificate.is_retained:
             notes.append(
                 f"The {other} certificate {certificate.path} stays, but the agent does not renew it: {advice}."
+            )
+        elif certificate.path in served_beside:
+            notes.append(
+                f"Clients that support only {other} will still get {certificate.path}, because the web server keeps "
+                f"loading that file. If you have such clients, {advice}. Once no other name needs the file, remove "
+                "the file from its folder or list, and reload the web server."
             )
         elif other not in remaining:
             notes.append(
