@@ -226,10 +226,13 @@ class AgentInstallation:
             for path in paths
         ]
 
-    def render_config_with_certificate(self, entry: Mapping[str, Any], common_settings: Mapping[str, Any]) -> str:
+    def render_config_with_certificate(
+        self, entry: Mapping[str, Any], common_settings: Mapping[str, Any], *, replaces_hook: bool = False
+    ) -> str:
         """Return the configuration text with a certificate entry, and with `common_settings` in `common`.
 
-        Existing settings are not changed. Raises Conflict if the entry has a command and commands are disabled.
+        Existing settings are not changed, except for `post_cmd_run` with `replaces_hook`. Raises Conflict if the entry
+        has a command and commands are disabled.
         """
         common = self._load_common_settings()
         if common is None:
@@ -250,7 +253,9 @@ class AgentInstallation:
             for index, existing_entry in enumerate(existing_config.get("certificate") or ()):
                 if get_entry_file_stem(existing_entry) == get_entry_file_stem(entry):
                     existing_command = existing_entry.get("post_cmd_run")  # may reload another web server
-                    if (
+                    if replaces_hook:
+                        text = set_yaml_value(text, ("certificate", index, "post_cmd_run"), entry["post_cmd_run"])
+                    elif (
                         existing_command
                         and existing_command != entry.get("post_cmd_run", existing_command)
                         and "reload" not in existing_config["common"]

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
-import shlex
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import (
     WEB_SERVER_PROGRAMS,
@@ -19,14 +15,14 @@ from acme_manager.agent.setup.new_host import (
     HostEnrollment,
     list_running_config_files,
 )
+from acme_manager.agent.setup.reload_hooks import build_reload_hook, is_superseded_hook
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
-from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable
+from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -99,8 +95,12 @@ def plan_host_setup(
     except WebConfigUnreadable as error:  # the usual reload may not reach this web server
         note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
-    entry["post_cmd_run"] = _build_reload_hook(server)
-    fallback_config = places.render_config_with_certificate(entry, facts.common)
+    hook = build_reload_hook(server)
+    entry["post_cmd_run"] = hook
+    existing = places.load_config(pull_only=True).certificates_by_identity.get(enrolled.identity)
+    old_hook = existing.post_cmd_run if existing else ""
+    replaces_hook = is_superseded_hook(old_hook, server)
+    fallback_config = places.render_config_with_certificate(entry, facts.common, replaces_hook=replaces_hook)
     agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
     if change.check and not agent_verifies_sites:
         entry["check"] = change.check
@@ -108,7 +108,7 @@ def plan_host_setup(
         (certificate.path for certificate in change.previous if certificate.managed), change.served_files
     )
     final_config = places.remove_deployment_check(
-        places.render_config_with_certificate(entry, facts.common), change.check, displaced
+        places.render_config_with_certificate(entry, facts.common, replaces_hook=replaces_hook), change.check, displaced
     )
     notes = [
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
@@ -116,6 +116,8 @@ def plan_host_setup(
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
         *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
     ]
+    if replaces_hook:
+        notes.append(f"The certificate's reload command changes: {old_hook} -> {hook}")
     return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)
 
 
@@ -153,14 +155,3 @@ def _require_main_file_in_use(server: WebServerDriver) -> None:
         raise WebConfigUnreadable(
             f"{server.kind.name} runs with {instances[0][0]}, but the install command can only change {main_file}"
         )
-
-
-def _build_reload_hook(server: WebServerDriver) -> str:
-    """Return the entry's `post_cmd_run`. Without systemd, each reload has to check who can write the program's files.
-
-    A signal is no substitute: Caddy, and HAProxy without a master process, can't reload certificates on a signal.
-    """
-    if SYSTEMD_RUNTIME_DIR.is_dir():
-        return shlex.join(server.build_reload_command())
-    agent_program = Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()  # cron has another PATH
-    return shlex.join([str(agent_program), "setup", f"-reload={get_web_server_name(server)}"])

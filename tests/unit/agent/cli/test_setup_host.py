@@ -21,7 +21,7 @@ from acme_manager.agent.phases.apply import PlannedStepResult
 from acme_manager.agent.planning.model import CertificatePlanInput
 from acme_manager.agent.run import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup import agent_service, plan
+from acme_manager.agent.setup import agent_service, plan, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.transaction import addresses, apply
@@ -67,6 +67,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
     monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
     monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    monkeypatch.setattr(reload_hooks, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)  # whatever this machine has there
     monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
     monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
@@ -249,6 +250,31 @@ def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_
     code, output = setup("-web-server=none")
     assert (code, places.defaults.read_text()) == (1, settings)
     assert str(places.defaults) in output
+
+
+@pytest.mark.parametrize(
+    ("old_hook", "is_running", "is_replaced"),
+    [
+        ("systemctl reload apache2", False, True),
+        ("systemctl reload apache2", True, False),
+        ("/old/bin/acme-manager-client setup -reload=nginx", True, True),
+        ("/usr/local/bin/deploy", False, False),
+    ],
+)
+def test_new_install_command_replaces_only_its_own_outdated_hook(
+    setup, nginx_site, tmp_path, monkeypatch, old_hook, is_running, is_replaced
+):
+    nginx_site.write_text("server { listen 80; server_name a.test; }\n")
+    monkeypatch.setattr(WebServerDriver, "is_running", is_running)
+    offer(monkeypatch, tmp_path, "www", "ECDSA")
+    places = AgentInstallation(tmp_path)
+    places.config.parent.mkdir(parents=True)
+    places.config.write_text(places.render_config_with_certificate({"install": "www", "post_cmd_run": old_hook}, {}))
+    code, output = setup("-yes")
+    (entry,) = yaml.safe_load(places.config.read_text())["certificate"]
+    expected_hook = reload_hooks.build_reload_hook(nginx.WEB_SERVER) if is_replaced else old_hook
+    assert (code, entry["post_cmd_run"]) == (0, expected_hook)
+    assert (f"{old_hook} -> " in output) == is_replaced
 
 
 def read_left_out_names(root: Path) -> set[str]:
