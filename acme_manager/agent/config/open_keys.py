@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,23 +23,37 @@ _ANY_NAME = "*"
 def warn_about_world_readable_keys(common: CommonSection) -> Iterator[SettingError]:
     """Yield one warning if the configured mode, or the mode of an existing file, exposes keys to all users."""
     folder = common.certificate_dir
-    if folder is None or not _can_all_users_enter_folder(folder, common.certificate_dir_perm):
+    if folder is None:
         return
     mode = common.certificate_keyfile_perm
+    if not _can_all_users_enter_folder(folder, common.certificate_dir_perm):
+        yield from _warn_about_access_lost_at_renewal(common, folder)
+        return
     if mode is not None and mode & (stat.S_IROTH | stat.S_IWOTH):
         access = "read" if mode & stat.S_IROTH else "change"
         yield _SETTING, f"{mode:04o} lets every user of this host {access} the private keys: {_REMEDY}"
         return
-    exposed = sorted(set(_find_world_readable_keys(common, folder)))
+    exposed = sorted(set(_find_key_files(common, folder, is_world_accessible)))
     if not exposed:
+        yield from _warn_about_access_lost_at_renewal(common, folder)
         return
     others = f" and {len(exposed) - 1} more" if len(exposed) > 1 else ""
     problem = f"every user of this host can read the private key {exposed[0]}{others}"
     command = f"chmod o= {shlex.quote(str(exposed[0]))}"
     if mode is None:
-        yield _SETTING, f"is not set, and {problem}: {_REMEDY}, or run: {command}"
+        yield _SETTING, f"is not set, and {problem} until the next renewal: {_REMEDY}, or run: {command}"
     else:
         yield _SETTING, f"{problem}: the next run corrects the agent's own files; for other files, run: {command}"
+
+
+def _warn_about_access_lost_at_renewal(common: CommonSection, folder: Path) -> Iterator[SettingError]:
+    """Yield a warning if a service, such as a container, may rely on a key's permissions for others."""
+    if common.certificate_keyfile_perm is not None:
+        return
+    file = min(_find_key_files(common, folder, lambda path: bool(path.stat().st_mode & stat.S_IROTH)), default=None)
+    if file is not None:
+        problem = f"the next renewal removes the read permission for others from {file}"
+        yield _SETTING, f"is not set, so {problem}: set the mode that the service needs"
 
 
 def _can_all_users_enter_folder(folder: Path, configured_mode: int | None) -> bool:
@@ -53,8 +67,8 @@ def _can_all_users_enter_folder(folder: Path, configured_mode: int | None) -> bo
     return all(bits & stat.S_IXOTH for bits in (mode, *parent_modes))
 
 
-def _find_world_readable_keys(common: CommonSection, folder: Path) -> Iterator[Path]:
-    """Yield the key files that every user can read.
+def _find_key_files(common: CommonSection, folder: Path, matches: Callable[[Path], bool]) -> Iterator[Path]:
+    """Yield the key files that match a condition.
 
     Files are found by extension, because a pull-only agent also installs certificates that are not configured.
     """
@@ -66,7 +80,7 @@ def _find_world_readable_keys(common: CommonSection, folder: Path) -> Iterator[P
     for name in names:
         with suppress(OSError):
             candidates = [*folder.glob(name), *folder.glob(f"*/{name}")]
-            yield from (file for file in candidates if is_world_accessible(file) and _contains_private_key(file))
+            yield from (file for file in candidates if matches(file) and _contains_private_key(file))
 
 
 def _contains_private_key(file: Path) -> bool:

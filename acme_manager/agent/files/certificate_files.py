@@ -168,7 +168,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         key_mode = common.certificate_keyfile_perm
         converted = convert_bundle(parts, bundle=configured.file_bundle)
         files = [
-            FileToInstall(public_path=paths.key, content=parts.key.encode(), mode=key_mode),
+            FileToInstall(public_path=paths.key, content=parts.key.encode(), mode=key_mode, has_private_key=True),
             FileToInstall(public_path=paths.certificate, content=converted.certificate.encode(), mode=certificate_mode),
         ]
         # Services on a host that has not asked for a bundle may read the chain file, whatever the server's setting.
@@ -179,12 +179,13 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         try:
             for file_format, public_path in paths.formats.items():
                 if file_format in configured.formats or _is_referenced_by_service_config(paths, public_path):
-                    mode = key_mode if file_format in FORMATS_WITH_PRIVATE_KEY else certificate_mode
+                    has_private_key = file_format in FORMATS_WITH_PRIVATE_KEY
                     files.append(
                         FileToInstall(
                             public_path=public_path,
                             content=encode_certificate_file(file_format, parts, configured, now),
-                            mode=mode,
+                            mode=key_mode if has_private_key else certificate_mode,
+                            has_private_key=has_private_key,
                         )
                     )
         except ValueError as error:

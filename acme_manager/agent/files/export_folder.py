@@ -11,8 +11,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CertificateExport, CertificateFileFormat, ConfiguredCertificate
@@ -23,8 +25,15 @@ from acme_manager.agent.files.formats import (
     find_file_content_mismatch,
 )
 from acme_manager.agent.files.install import InstallRefused
-from acme_manager.agent.files.permissions import FileOwnership
+from acme_manager.agent.files.permissions import (
+    FileOwnership,
+    FilePermissions,
+    apply_file_permissions,
+    read_file_permissions,
+)
 from acme_manager.domain.certificates.chain import PemBundle
+
+_log = structlog.get_logger(__name__)
 
 _KEY_FILE_NAME = "privkey.pem"
 _FILE_NAMES = {
@@ -37,6 +46,10 @@ _FILE_NAMES = {
 _RECORD_FILE_NAME = ".acme-manager-export.json"
 _FOLDER_MODE = 0o755
 _MAX_FILE_BYTES = 1 << 20
+_KEY_MODE = 0o600
+_KEY_MODE_WITH_GROUP = 0o640
+_PUBLIC_MODE = 0o644
+_NEW_FILE_PERMISSIONS = FilePermissions(uid=-1, gid=-1, mode=_KEY_MODE)
 
 
 class _ExportRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,21 +80,20 @@ def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: 
     ids = FileOwnership(owner=export.owner, group=export.group).resolve_uid_and_gid()
     settings = ConfiguredCertificate(domain=domain, issuer="", format_password=export.format_password)
     formats = _get_formats_by_name(export)
-    key_mode = 0o640 if export.group else 0o600
-    modes = {_KEY_FILE_NAME: key_mode}
-    for name, file_format in formats.items():
-        modes[name] = key_mode if file_format in FORMATS_WITH_PRIVATE_KEY else 0o644
     with _open_folder(export.folder, create=True) as folder:
         _require_no_foreign_files(folder, export)
         record = _read_record(folder)
-        if _has_contents(folder, formats, parts, settings) and record.ownership == ids:
+        if _has_contents(folder, formats, parts, settings) and not _is_ownership_outdated(folder, export, record, ids):
+            if record.ownership != ids:
+                _write_record(folder, replace(record, ownership=ids))
+            _warn_about_access_lost_at_renewal(folder, export, ids)
             return record.needs_reload
         contents = {_KEY_FILE_NAME: parts.key.encode()}
         for name, file_format in formats.items():
             contents[name] = encode_certificate_file(file_format, parts, settings, now)
         record = replace(record, files=record.files.union(contents), needs_reload=True)
         _write_record(folder, record)
-        _replace_files(folder, contents, modes, ids)
+        _replace_files(folder, contents, _choose_permissions(folder, export, record), ids)
         if record.ownership != ids:
             _write_record(folder, replace(record, ownership=ids))
     return True
@@ -91,6 +103,73 @@ def record_export_reload(export: CertificateExport, *, succeeded: bool) -> None:
     """Record whether the service has loaded the files. Raises InstallRefused and OSError."""
     with _open_folder(export.folder, create=False) as folder:
         _write_record(folder, replace(_read_record(folder), needs_reload=not succeeded))
+
+
+def _warn_about_access_lost_at_renewal(folder: int, export: CertificateExport, ids: tuple[int, int]) -> None:
+    """Log the manual changes to key files that the next renewal reverts. `status` shows a run's warnings."""
+    uid, gid = ids
+    for name in _list_key_file_names(export):
+        status = os.lstat(name, dir_fd=folder)
+        path = export.folder / name
+        if uid not in {-1, status.st_uid} or gid not in {-1, status.st_gid}:
+            _log.warning(
+                "a key file's owner or group is not the configured one, which the next renewal restores. If the "
+                "service needs the current owner or group, change the export's 'owner' or 'group' setting",
+                err=f"{path} has the owner {status.st_uid} and the group {status.st_gid}",
+            )
+        if status.st_mode & stat.S_IROTH:
+            _log.warning(
+                "a key file's mode grants access to all users, which the next renewal removes. Set the export's "
+                "'owner' to the service's user, and run 'chmod o=' on the file",
+                err=f"{path} has the mode {stat.S_IMODE(status.st_mode):04o}",
+            )
+
+
+def _is_ownership_outdated(folder: int, export: CertificateExport, record: _ExportRecord, ids: tuple[int, int]) -> bool:
+    """Return True if a change of the configured owner or group requires new files."""
+    uid, gid = ids
+    recorded_uid, recorded_gid = record.ownership
+    if gid != recorded_gid:
+        return True
+    if uid in {-1, recorded_uid}:
+        return False
+    return any(os.lstat(name, dir_fd=folder).st_uid != uid for name in list_export_file_names(export))
+
+
+def _choose_permissions(folder: int, export: CertificateExport, record: _ExportRecord) -> dict[str, FilePermissions]:
+    """Return the permissions of the new files, by name. A file that replaces no file follows the key file."""
+    key_permissions = _read_inheritable_permissions(folder, _KEY_FILE_NAME) or _NEW_FILE_PERMISSIONS
+    _, recorded_gid = record.ownership
+    permissions = {}
+    for name in list_export_file_names(export):
+        replaced = _read_inheritable_permissions(folder, name)
+        inherited = replaced or key_permissions
+        if name not in _list_key_file_names(export):
+            permissions[name] = replaced or key_permissions.with_mode(_PUBLIC_MODE)
+        elif export.group:
+            permissions[name] = inherited.with_mode(_KEY_MODE_WITH_GROUP)
+        elif inherited.gid == recorded_gid:  # the group was removed from the configuration
+            permissions[name] = inherited.with_mode(_KEY_MODE)
+        else:
+            permissions[name] = inherited.without_access_for_others()
+    return permissions
+
+
+def _read_inheritable_permissions(folder: int, name: str) -> FilePermissions | None:
+    """Return the permissions of a regular file, unless any user could have put the file there to obtain the key."""
+    with _open_regular_file(folder, name) as file:
+        if file is None:
+            return None
+        permissions = read_file_permissions(file.fileno())
+    folder_status = os.fstat(folder)
+    if folder_status.st_mode & stat.S_IWOTH and permissions.uid not in {folder_status.st_uid, os.geteuid()}:
+        return None
+    return permissions
+
+
+def _list_key_file_names(export: CertificateExport) -> list[str]:
+    key_formats = [file_format for file_format in export.formats if file_format in FORMATS_WITH_PRIVATE_KEY]
+    return [_KEY_FILE_NAME, *(_FILE_NAMES[file_format] for file_format in key_formats)]
 
 
 def _get_formats_by_name(export: CertificateExport) -> Mapping[str, CertificateFileFormat]:
@@ -148,12 +227,22 @@ def _stat_file(folder: int, name: str) -> os.stat_result | None:
     return None
 
 
-def _read_file(folder: int, name: str) -> bytes:
-    """Return the content of a regular file; empty for anything else."""
+@contextmanager
+def _open_regular_file(folder: int, name: str) -> Iterator[BinaryIO | None]:
+    """Yield a regular file for reading, or None for anything else."""
     status = _stat_file(folder, name)
     if status is None or not stat.S_ISREG(status.st_mode):
-        return b""
+        yield None
+        return
     with os.fdopen(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder), "rb") as file:
+        yield file
+
+
+def _read_file(folder: int, name: str) -> bytes:
+    """Return the content of a regular file; empty for anything else."""
+    with _open_regular_file(folder, name) as file:
+        if file is None:
+            return b""
         return file.read(_MAX_FILE_BYTES) or b""
 
 
@@ -164,10 +253,13 @@ def _read_record(folder: int) -> _ExportRecord:
 
 
 def _write_record(folder: int, record: _ExportRecord) -> None:
-    _replace_files(folder, {_RECORD_FILE_NAME: msgspec.json.encode(record)}, {_RECORD_FILE_NAME: 0o644}, (-1, -1))
+    permissions = {_RECORD_FILE_NAME: _NEW_FILE_PERMISSIONS.with_mode(_PUBLIC_MODE)}
+    _replace_files(folder, {_RECORD_FILE_NAME: msgspec.json.encode(record)}, permissions, (-1, -1))
 
 
-def _replace_files(folder: int, contents: Mapping[str, bytes], modes: Mapping[str, int], ids: tuple[int, int]) -> None:
+def _replace_files(
+    folder: int, contents: Mapping[str, bytes], permissions: Mapping[str, FilePermissions], ids: tuple[int, int]
+) -> None:
     """Write all files before the first is renamed, so that a full disk can't separate a key from its certificate."""
     staged_names = {name: f".{name}.acme-manager-new" for name in contents}
 
@@ -181,8 +273,11 @@ def _replace_files(folder: int, contents: Mapping[str, bytes], modes: Mapping[st
         for name, content in contents.items():
             descriptor = os.open(staged_names[name], os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
             with os.fdopen(descriptor, "wb") as file:
-                os.fchown(descriptor, *ids)
-                os.fchmod(descriptor, modes[name])
+                if not apply_file_permissions(descriptor, permissions[name], ids):
+                    raise InstallRefused(
+                        f"the owner or group of {name} would lose access, because the agent can't give files away "
+                        "and the file system has no ACLs: run the agent as root"
+                    )
                 file.write(content)
                 file.flush()
                 os.fsync(descriptor)

@@ -98,6 +98,11 @@ class FileToInstall:
     public_path: Path
     content: bytes = attrs.field(repr=False)
     mode: int | None = None
+    has_private_key: bool = False
+
+    def inherit_permissions(self, replaced: FilePermissions) -> FilePermissions:
+        """Return the permissions that this file takes over from the file that it replaces."""
+        return replaced.without_access_for_others() if self.has_private_key else replaced
 
 
 def validate_key_and_chain(certificate: str, chain: str, key: str) -> None:
@@ -273,7 +278,7 @@ def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInsta
                 with version_file.public_path.open("rb") as file:
                     apply_file_permissions(
                         file.fileno(),
-                        read_file_permissions(version_file.public_path),
+                        version_file.inherit_permissions(read_file_permissions(version_file.public_path)),
                         ownership.resolve_uid_and_gid(),
                         version_file.mode,
                     )
@@ -334,7 +339,7 @@ def _write_version_folder(paths: CertificatePaths, files: Collection[FileToInsta
     create_folder_with_mode(folder, _VERSION_FOLDER_MODE)
     for version_file in files:
         path = version_file.public_path
-        rights = previous_rights[path] or _get_default_file_permissions(path, label)
+        rights = version_file.inherit_permissions(previous_rights[path] or _get_default_file_permissions(path, label))
         written_in_place = paths.uses_plain_files and path.is_file() and not path.is_symlink()
         with create_private_file(folder / path.name) as file:
             file.write(version_file.content)

@@ -64,6 +64,10 @@ class FilePermissions(msgspec.Struct, frozen=True, kw_only=True):
         )
         return replace(self, mode=mode, acl=acl)
 
+    def without_access_for_others(self) -> FilePermissions:
+        """Return the permissions that a file with a private key inherits."""
+        return self.with_mode(self.mode & 0o770)
+
     def with_acl_entry(self, tag: int, id: int, bits: int) -> FilePermissions:
         """Return a copy whose ACL also grants `bits` to a user or a group, depending on the tag."""
         mask = _get_acl_mask(self.acl)
@@ -109,9 +113,9 @@ class FileOwnership(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def read_file_permissions(path: Path) -> FilePermissions:
-    """Return the rights on an existing file or folder. Raises OSError."""
-    stat = path.stat()
+def read_file_permissions(path: Path | int) -> FilePermissions:
+    """Return the rights on an existing file or folder, by path or descriptor. Raises OSError."""
+    stat = os.fstat(path) if isinstance(path, int) else path.stat()
     acl = _read_extended_attribute(path, _ACL_XATTR)
     mode = stat.st_mode & 0o777
     for tag, bits, _ in _unpack_acl_entries(acl):

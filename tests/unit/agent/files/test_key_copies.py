@@ -50,12 +50,12 @@ async def test_manual_change_reaches_stored_copies_without_a_new_version(host, p
     key = host.certificates / "www.key"
     with key.open() as file:
         apply_file_permissions(
-            file.fileno(), read_file_permissions(key).with_mode(0o644).with_acl_entry(NAMED_USER, NOBODY, READ)
+            file.fileno(), read_file_permissions(key).with_mode(0o640).with_acl_entry(NAMED_USER, NOBODY, READ)
         )
     host.server.renew_by_itself("www")
     await host.run()
     before = key_copies(host)
-    assert {read_file_permissions(path).mode for path in before} == {0o644}
+    assert {read_file_permissions(path).mode for path in before} == {0o640}
 
     with key.open() as file:
         remove_acl(file.fileno())

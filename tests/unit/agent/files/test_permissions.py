@@ -66,12 +66,26 @@ async def test_manual_permissions_survive_renewals(host: Host, before: str) -> N
         folder.chmod(0o2751)
     seen = rights(host)
     assert len(seen) == 6
+    for suffix in (".key", ".combined.pem", ".p12"):
+        seen[suffix] = seen[suffix].with_mode(0o640)
     for _ in range(2):
         host.server.renew_by_itself(NAME)
         assert [result.step.action for result in (await host.run()).step_results] == ["fetch"]
         assert [result.step.action for result in (await host.run()).step_results] == ["keep"]
         assert rights(host) == seen
     assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
+
+
+@pytest.mark.parametrize("plain_files", [False, True])
+async def test_key_inherits_no_access_for_others(host: Host, plain_files: bool) -> None:
+    host.configure({**WWW, "formats": []}, certificate_plain_files=plain_files)
+    await host.run()
+    for path in public(host).values():
+        path.chmod(0o644)
+    assert any("the next renewal" in warning.message for warning in host.runner().load_config().warnings)
+    host.server.renew_by_itself(NAME)
+    await host.run()
+    assert (rights(host)[".key"].mode, rights(host)[".crt"].mode) == (0o640, 0o644)
 
 
 @as_root
