@@ -41,6 +41,7 @@ from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import KeyType, encode_public_key_info, hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.service_snippets import format_config_entry_as_yaml
 from acme_manager.domain.renewal.plan import parse_renewal_window, pick_renewal_time
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -249,7 +250,7 @@ def import_certificates(
         try:
             server_certificate = server_certificates.get(identity)
             installed_pem = importable.certificate + importable.chain if configured.bundle else importable.certificate
-            if server_certificate and server_certificate.fingerprint != hash_pem_text(installed_pem):
+            if server_certificate and not is_same_version(hash_pem_text(installed_pem), server_certificate):
                 raise InstallRefused(
                     "the server already has a different certificate with this name, which the agent uses instead. To "
                     "import this certificate as well, give it a different 'name' in the agent's configuration"

@@ -17,7 +17,7 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.phases.prepared_run import PreparedRun
 from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
-from acme_manager.agent.state.model import AgentState, DestinationDeliveryState
+from acme_manager.agent.state.model import AgentState, DeliveryStage, DestinationDeliveryState
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
@@ -26,6 +26,7 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.dane import (
     HTTPS_PORT,
     SMTP_PORT,
@@ -258,13 +259,12 @@ def _summarize_destination_deliveries(
     """Return "yes" if all destinations serve the certificate, else the state of the others; None without any."""
     if not deliveries:
         return None
-    if server_certificate is not None:
-        deliveries = {name: delivery.of(server_certificate.fingerprint) for name, delivery in deliveries.items()}
-    pending = [
-        f"{name}: {delivery.status_text}"
-        for name, delivery in deliveries.items()
-        if delivery.chain_problem or not delivery.verified
-    ]
+    pending = []
+    for name, delivery in deliveries.items():
+        if server_certificate is not None and not is_same_version(delivery.offered.fingerprint, server_certificate):
+            pending.append(f"{name}: {DeliveryStage.DUE}")
+        elif delivery.chain_problem or not delivery.verified:
+            pending.append(f"{name}: {delivery.status_text}")
     return "; ".join(pending) or "yes"
 
 
@@ -275,7 +275,7 @@ def _summarize_installed_files(disk: InstalledFilesState | None, server_certific
     damage = _describe_file_damage(disk)
     if damage:
         return damage
-    if server_certificate is not None and disk.fingerprint != server_certificate.fingerprint:
+    if server_certificate is not None and not is_same_version(disk.fingerprint, server_certificate):
         return "outdated"
     return "yes"
 

@@ -65,7 +65,8 @@ from acme_manager.common.plugin_runner import (
 from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate, split_chain
+from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
 
 _log = structlog.get_logger(__name__)
 _ATTEMPTS_BEFORE_CONFLICT_CHECK = 2  # per version, at a destination where another certificate keeps replacing it
@@ -124,7 +125,8 @@ class DestinationDeliveryPass:
         await self._save_program_state(destination, configured, program_state)
         probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
         unix_now = self.context.unix_now
-        delivery = DestinationDeliveryState(version=hash_pem_text(parts.certificate)).with_attempt_started(unix_now)
+        version = CertificateVersion.from_pem(parts.certificate)
+        delivery = DestinationDeliveryState().of(version).with_attempt_started(unix_now)
         responds = probe_result is not None and bool(probe_result.serial)
         delivery = delivery.delivered(unix_now)
         delivery = _apply_probe_result(delivery, destination, probe_result, unix_now, serves_other_certificate=responds)
@@ -206,7 +208,7 @@ class DestinationDeliveryPass:
         key = destination_delivery_key(destination.name, configured.identity)
         program = DestinationProgram(destination, self.runner)
         state = self.context.state
-        version = hash_pem_text(parts.certificate)
+        version = CertificateVersion.from_pem(parts.certificate)
         delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
         in_backoff = await self._is_destination_in_backoff(delivery, program)
         partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.halfway
@@ -339,7 +341,7 @@ class DestinationDeliveryPass:
         for other in self.context.config.certificates:
             other_delivery = self.context.state.get_destination_delivery(destination_name, other.identity)
             if served_fingerprint:
-                took_its_place = other_delivery.has == served_fingerprint
+                took_its_place = is_same_version(served_fingerprint, other_delivery.received)
             else:
                 took_its_place = bool(other_delivery.has) and other_delivery.tried > delivery.tried
             if took_its_place and other != configured and destination_name in other.destinations:
@@ -429,7 +431,7 @@ class DestinationDeliveryPass:
         return [name for name in configured.destinations if not self.selected or name in self.selected]
 
     async def _load_certificate_for_delivery(self, configured: ConfiguredCertificate) -> PemBundle | None:
-        """Return the leaf, its chain and the key; None if they can't be delivered.
+        """Return the certificate as the server sent it, its whole chain and the key; None if they can't be delivered.
 
         They are read from the installed files. If the device generated the key, the certificate comes from the server.
         """
@@ -446,11 +448,11 @@ class DestinationDeliveryPass:
                 )
             if not parts.certificate:
                 return None
-            leaf, end_marker, chain = parts.fullchain.partition("-----END CERTIFICATE-----\n")
+            _, chain = split_chain(parts.fullchain)
         except (AcmeManagerError, ValueError) as error:
             self.errors.append(f"{configured.identity} can't be delivered: {error}")
             return None
-        return attrs.evolve(parts, certificate=leaf + end_marker, chain=chain)
+        return attrs.evolve(parts, chain=chain)
 
     async def _save_delivery_state(self, key: str, delivery: DestinationDeliveryState) -> None:
         await self.context.state_file.apply_change(
@@ -462,7 +464,8 @@ def _build_payload(
     context: RunContext, destination: Destination, configured: ConfiguredCertificate, parts: PemBundle
 ) -> Mapping[str, object]:
     target = get_target(context.state, destination, configured)
-    return build_program_payload(context.config, configured, parts, target)
+    leaf, _ = split_chain(parts.fullchain)
+    return build_program_payload(context.config, configured, attrs.evolve(parts, certificate=leaf), target)
 
 
 async def _verify_destination(
@@ -482,7 +485,7 @@ async def _verify_destination(
     if program.destination.check:
         check = parse_probe_target(program.destination.check)
         known = context.state.get_destination_delivery(program.destination.name, configured.identity)
-        is_confirmed = known.of(hash_pem_text(parts.certificate)).verified and not known.chain_problem
+        is_confirmed = known.of(CertificateVersion.from_pem(parts.certificate)).verified and not known.chain_problem
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered and not program.destination.apply_within else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             return await verify_served_certificate(
@@ -520,7 +523,11 @@ def _apply_probe_result(
     if probe_result.ok:
         # A broken chain is only reported: another delivery would have the same result, and may restart the device.
         delivery = attrs.evolve(delivery, chain_problem=probe_result.message)
-    is_unapplied = not probe_result.ok and probe_result.fingerprint not in {"", delivery.version}
+    is_unapplied = (
+        not probe_result.ok
+        and bool(probe_result.fingerprint)
+        and not is_same_version(probe_result.fingerprint, delivery.offered)
+    )
     if destination.apply_within and is_unapplied and delivery.stage is DeliveryStage.DELIVERED:
         return delivery.not_applied_yet(
             probe_result.message,

@@ -106,7 +106,7 @@ def build_destination_reports(
     certificates_by_destination = dict[str, list[host_report.InstalledCertificate]]()
     for status in statuses:
         configured = status.configured
-        delivered_fingerprint = status.delivery.has
+        received = status.delivery.received
         probe_result = status.probe_result
         server_certificate = server.get(configured.identity)
         name_source = server_certificate if server_certificate and configured.install else configured
@@ -125,10 +125,9 @@ def build_destination_reports(
                 issuer=name_source.issuer,
                 domain=name_source.domain,
                 name=name_source.name,
-                fingerprint=delivered_fingerprint,
-                serial=server_certificate.serial
-                if server_certificate is not None and server_certificate.fingerprint == delivered_fingerprint
-                else "",
+                fingerprint=received.fingerprint,
+                serial=received.serial,
+                not_after=received.not_after,
                 check=status.destination.check,
                 served=served,
                 unseen=sanitize_report_text(status.unverified_reason),

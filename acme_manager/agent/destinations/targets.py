@@ -16,9 +16,9 @@ from acme_manager.agent.state.model import AgentState, DeliveryTarget
 from acme_manager.domain.certificates.keys import (
     compute_public_key_pin,
     extract_leaf_public_key,
-    hash_pem_text,
     parse_leaf_certificate,
 )
+from acme_manager.domain.certificates.version import CertificateVersion
 
 _PROGRAMS_WITH_TARGET_BY_IDENTITY = ("aws-acm",)
 _PROGRAMS_WITH_TARGET_BY_DOMAIN = ("acmesh", "ansible")
@@ -74,8 +74,8 @@ def record_delivery(
     """Return the state in which an entry's target holds this PEM certificate."""
     names = tuple(sorted(name.value for name in parse_leaf_certificate(certificate).names))
     target = get_target(state, destination, configured)
-    delivery = state.get_destination_delivery(destination.name, configured.identity).of(hash_pem_text(certificate))
-    earlier_pins = () if delivery.verified else target.key_pins
+    delivery = state.get_destination_delivery(destination.name, configured.identity)
+    earlier_pins = () if delivery.of(CertificateVersion.from_pem(certificate)).verified else target.key_pins
     pins = tuple(dict.fromkeys((*earlier_pins, compute_public_key_pin(extract_leaf_public_key(certificate)))))
     target = attrs.evolve(target, identity=configured.identity, names=names, key_pins=pins[-_MAX_KEY_PINS:])
     targets = {**state.targets.get(destination.name, {}), configured.identity: target}

@@ -74,7 +74,8 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry, hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry, parse_leaf_certificate
+from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
 from acme_manager.domain.times import parse_go_time
 
 _log = structlog.get_logger(__name__)
@@ -332,8 +333,8 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
     file_bundle = subject.configured.file_bundle if subject.configured else None
     if convert_bundle(original, bundle=file_bundle).certificate != certificate_text:
         drift = f"{paths.certificate.name} does not match the 'bundle' setting"
-    installed_fingerprint = hash_pem_text(original.certificate) if certificate is FileState.PRESENT else ""
-    if chain is FileState.MISSING and _was_issued_without_chain(common, paths, subject.entry, installed_fingerprint):
+    version = CertificateVersion.from_pem(original.certificate) if certificate_text else CertificateVersion()
+    if chain is FileState.MISSING and _was_issued_without_chain(common, paths, subject.entry, version.fingerprint):
         chain = FileState.PRESENT
     reusable_key = read_reusable_key(paths) if key is FileState.MISSING else ""
     reusable_key_type = ""
@@ -348,7 +349,9 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         certificate=certificate,
         key=key,
         chain=chain,
-        fingerprint=installed_fingerprint,
+        fingerprint=version.fingerprint,
+        serial=version.serial,
+        not_after=version.not_after,
         key_matches=_does_key_match_certificate(
             key_text, certificate_text, subject.server_certificate, has_pending_key=has_pending_key
         ),
@@ -356,7 +359,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         reusable_key_type=reusable_key_type,
         pending_key_matches=has_pending_key,
         renewed_on_server=_is_other_version_of_server_certificate(
-            subject.server_certificate, installed_fingerprint, certificate_text, key_text
+            subject.server_certificate, version.fingerprint, certificate_text, key_text
         ),
         has_outdated_chain=_is_chain_outdated(subject.server_certificate, certificate_text + chain_text),
         stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
@@ -422,7 +425,11 @@ def _is_other_version_of_server_certificate(
     server_certificate: Certificate | None, installed_fingerprint: str, certificate: str, key: str
 ) -> bool:
     """Return True if the installed certificate differs from the server's, but has the same names and key."""
-    if server_certificate is None or installed_fingerprint in {"", server_certificate.fingerprint}:
+    if (
+        server_certificate is None
+        or not installed_fingerprint
+        or is_same_version(installed_fingerprint, server_certificate)
+    ):
         return False
     with suppress(ValueError):
         has_same_names = get_certificate_names(server_certificate) == {

@@ -39,6 +39,7 @@ from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 
 _log = structlog.get_logger(__name__)
@@ -345,7 +346,7 @@ async def revoke_replaced_versions(
                 continue
             server_certificate = (await server_client.fetch_certificate(entry)).certificate
             # Otherwise the installed version would be revoked too.
-            if server_certificate.fingerprint == entry.fingerprint:
+            if is_same_version(entry.fingerprint, server_certificate):
                 await server_client.update_certificate(
                     build_request_params(server_certificate, csr=server_certificate.csr, revoke=True)
                 )
@@ -365,7 +366,8 @@ def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context
     if any(identity in section["commands"] for section in active_hosts):
         return True
     return not all(
-        delivery.stage is DeliveryStage.SERVED and delivery.version == entry.fingerprint for delivery in deliveries
+        delivery.stage is DeliveryStage.SERVED and is_same_version(entry.fingerprint, delivery.received)
+        for delivery in deliveries
     )
 
 

@@ -27,6 +27,7 @@ from acme_manager.agent.state.matching import find_read_only_identities
 from acme_manager.agent.state.model import AgentState, ConfigListing
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.common.observability.recent_warnings import recent_warnings
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 
 CONFIGURATION_WARNING = "configuration warning"
@@ -49,7 +50,7 @@ def record_installed_certificates(plan_input: PlanInput, state: AgentState) -> A
         elif not config.only_installs(identity):  # the files of an earlier entry for the same certificate
             entry = attrs.evolve(entry, from_install_entry=True)
         listed = plan_input.listed_certificates.get(identity)
-        if listed and listed.fingerprint == entry.fingerprint:  # the entry describes the installed version
+        if listed and is_same_version(entry.fingerprint, listed):  # the entry describes the installed version
             entry = attrs.evolve(
                 entry, uid=listed.ref.uid, issuer=listed.issuer, domain=listed.domain, name=listed.name, san=listed.san
             )

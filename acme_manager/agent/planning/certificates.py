@@ -35,6 +35,7 @@ from acme_manager.agent.planning.model import (
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -156,7 +157,7 @@ def plan_fetch_if_renewed(plan_input: PlanInput, subject: CertificatePlanInput) 
         subject.server_certificate and subject.disk.renewed_on_server and plan_input.config.common.certificate_deploy
     ):
         return None
-    rolled_back = subject.entry is not None and subject.entry.given_up == subject.server_certificate.fingerprint
+    rolled_back = subject.entry is not None and is_same_version(subject.entry.given_up, subject.server_certificate)
     return (
         None
         if rolled_back or requires_new_key(subject.server_certificate)
@@ -246,7 +247,7 @@ def guard_against_config_mistakes(plan_input: PlanInput, step: PlannedStep) -> P
     disk = plan_input.disk.get(step.identity, NO_FILES)
     was_installed = bool(entry and entry.fingerprint)
     takeover_loss = _describe_takeover_loss(step, server_certificate, dropped_names)
-    if takeover_loss and not (disk.fingerprint == server_certificate.fingerprint or was_installed):
+    if takeover_loss and not (is_same_version(disk.fingerprint, server_certificate) or was_installed):
         return step.to_blocked_step(
             f"{step.reason}, but the certificate is not reissued, because it was requested on the server, is not "
             f"installed on this host, and would lose {takeover_loss}. To get a separate certificate, give the entry "
@@ -302,7 +303,7 @@ def plan_file_update(
     if disk.stored_key_matches:
         return subject.make_step(StepAction.RESTORE, "the key file is missing, but the agent has a stored copy")
     missing = disk.certificate is FileState.MISSING
-    outdated = not missing and disk.fingerprint != server_certificate.fingerprint
+    outdated = not missing and not is_same_version(disk.fingerprint, server_certificate)
     if disk.key is FileState.MISSING or not (outdated or disk.key_matches):
         key_problem = "is missing" if disk.key is FileState.MISSING else "does not match the certificate"
         if backup_enabled or not server_certificate.csr:  # without a CSR, the server created the key, and returns it

@@ -89,6 +89,8 @@ class InstalledFilesState(msgspec.Struct, frozen=True, kw_only=True):
     key: FileState = FileState.MISSING
     chain: FileState = FileState.MISSING
     fingerprint: str = ""  # of the certificate file
+    serial: str = ""  # of the leaf in that file; empty if the file is damaged
+    not_after: str = ""  # of the same leaf, in RFC 3339
     key_matches: bool = False  # the key matches the installed certificate or, if that file is missing, the server's
     key_type: str = ""  # as in the configuration, in lower case
     pending_key_matches: bool = False  # a pending key matches the certificate that the server now has

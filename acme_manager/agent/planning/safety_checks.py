@@ -27,6 +27,7 @@ from acme_manager.agent.planning.model import (
     PlannedStep,
     StepAction,
 )
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -41,7 +42,7 @@ def would_reinstall_rolled_back_version(plan_input: PlanInput, step: PlannedStep
     waiting = should_wait_until(
         entry.given_up_at + ROLLBACK_RETRY_DELAY_SECONDS, plan_input.unix_now, ROLLBACK_RETRY_DELAY_SECONDS
     )
-    return waiting and step.server_certificate is not None and step.server_certificate.fingerprint == entry.given_up
+    return waiting and step.server_certificate is not None and is_same_version(entry.given_up, step.server_certificate)
 
 
 def block_if_rolled_back(plan_input: PlanInput, step: PlannedStep) -> PlannedStep:
@@ -114,7 +115,7 @@ def block_if_other_host_affected(plan_input: PlanInput, step: PlannedStep) -> Pl
         (
             host
             for host, installed_fingerprint in other_hosts.items()
-            if installed_fingerprint == server_certificate.fingerprint
+            if is_same_version(installed_fingerprint, server_certificate)
         ),
         "",
     )

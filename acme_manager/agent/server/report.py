@@ -87,10 +87,15 @@ def build_host_report(
 def _keep_one_entry_per_certificate(
     entries: Sequence[host_report.InstalledCertificate],
 ) -> list[host_report.InstalledCertificate]:
-    """Of several sets of files for one certificate, report a failing set, or else a served or current set."""
+    """Of several sets of files for one certificate, report a failing set, or else a served set, or the latest."""
 
-    def rank(entry: host_report.InstalledCertificate) -> tuple[bool, ...]:
-        return entry.served is not None and not entry.served.ok, entry.served is not None, bool(entry.serial)
+    def rank(entry: host_report.InstalledCertificate) -> tuple[bool, bool, str, str]:
+        return (
+            entry.served is not None and not entry.served.ok,
+            entry.served is not None,
+            entry.installed_at,
+            entry.not_after,
+        )
 
     by_id: dict[str, host_report.InstalledCertificate] = {}
     for entry in entries:
@@ -121,7 +126,7 @@ def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
         body = host_report.host_report_to_json(candidate)
         if len(json.dumps(body, separators=(",", ":"))) <= _MAX_BYTES_WITH_FACTS:
             return body
-    return host_report.host_report_to_json(without_services.without_facts())
+    return host_report.host_report_to_json(without_services.without_facts().without_expiry())
 
 
 class HostReportSender:
@@ -192,7 +197,6 @@ def _build_certificate_report_entry(
     configured = state.configured
     server_certificate = state.server_certificate
     entry = state.entry
-    fingerprint = state.disk.fingerprint
     if configured is not None and configured.check_addresses:
         addresses = configured.check_addresses
     request = None if configured is None or configured.install else configured
@@ -204,10 +208,9 @@ def _build_certificate_report_entry(
         issuer=name_source.issuer,
         domain=name_source.domain,
         name=name_source.name,
-        fingerprint=fingerprint,
-        serial=server_certificate.serial
-        if server_certificate is not None and server_certificate.fingerprint == fingerprint
-        else "",
+        fingerprint=state.disk.fingerprint,
+        serial=state.disk.serial,
+        not_after=state.disk.not_after,
         installed_at=format_unix_seconds(entry.installed_at) if entry is not None and entry.installed_at else "",
         check=addresses[0] if addresses else "",
         served=None

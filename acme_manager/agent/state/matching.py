@@ -17,6 +17,7 @@ from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.state.model import CertificateStateEntry, EntriesByIdentity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import is_spiffe_id, normalize_name
+from acme_manager.domain.certificates.version import is_same_version
 
 _log = structlog.get_logger(__name__)
 _UNSAFE_PATH_PART = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # a name that would lead a path out of its folder
@@ -74,7 +75,7 @@ def _find_without_uid(
         return listed[identity]
     candidates = []
     if entry and entry.fingerprint:  # older servers and folders have no UIDs, but a rename keeps the version
-        candidates = [certificate for certificate in listed.values() if certificate.fingerprint == entry.fingerprint]
+        candidates = [certificate for certificate in listed.values() if is_same_version(entry.fingerprint, certificate)]
     if not candidates and isinstance(config.certificates_by_identity.get(identity), InstallEntry):
         owner, _, name = identity.partition("/")
         if name in listed and listed[name].owner == owner:

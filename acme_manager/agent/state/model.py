@@ -7,7 +7,8 @@ Earlier releases read this file, too, but drop `configurations`, `deliveries`, `
 `doomed`, `issued_at`, `next_issuer`, `lost_names`, `asked` and `failed_requests` when they write it. So each of these
 may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
 the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
-So may `san`, `uid` and `from_install_entry`, which the next run records again.
+So may `san`, `uid` and `from_install_entry`, which the next run records again, and a handover's
+`offered` and `received`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import msgspec
 from cattrs import Converter
 
 from acme_manager.common.util.backoff import Backoff
+from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_utc_time
 
@@ -403,8 +405,15 @@ class DestinationDeliveryState:
     does not hold back the rest, which need the renewal too. Times are Unix seconds.
     """
 
-    version: str = ""  # the certificate's fingerprint
-    has: str = ""  # fingerprint of the last version that was delivered
+    version: str = (
+        ""  # `leaf_pem_sha256` of the version to deliver; with another digest, earlier releases deliver again
+    )
+    has: str = ""  # the same digest of the last version that was delivered
+    # The descriptions of `version` and `has`. The state of an earlier release has only the digests.
+    offered: CertificateVersion = attrs.Factory(
+        lambda self: CertificateVersion(fingerprint=self.version), takes_self=True
+    )
+    received: CertificateVersion = attrs.Factory(lambda self: CertificateVersion(fingerprint=self.has), takes_self=True)
     stage: DeliveryStage = DeliveryStage.DUE
     why: str = ""  # the current error; empty: none
     tries: int = 0  # unsuccessful attempts
@@ -447,11 +456,18 @@ class DestinationDeliveryState:
             return f"{self.stage}: {UNVERIFIED_DELIVERY_MESSAGE}"
         return self.chain_problem or self.stage
 
-    def of(self, fingerprint: str) -> DestinationDeliveryState:
+    def of(self, version: CertificateVersion) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
-        if self.version == fingerprint:
-            return self
-        return DestinationDeliveryState(version=fingerprint, has=self.has, waiting_since=self.waiting_since)
+        received = version if is_same_version(self.has, version) else self.received
+        if is_same_version(self.version, version):
+            return attrs.evolve(self, offered=version, received=received)
+        return DestinationDeliveryState(
+            version=version.leaf_pem_sha256,
+            offered=version,
+            has=self.has,
+            received=received,
+            waiting_since=self.waiting_since,
+        )
 
     def is_in_backoff(self, unix_now: float, *, destination_responds: bool) -> bool:
         """Return whether the next attempt is not due yet. A destination that was down is due once it responds."""
@@ -492,7 +508,10 @@ class DestinationDeliveryState:
 
     def delivered(self, unix_now: float) -> DestinationDeliveryState:
         """Return the state after the destination's program has succeeded."""
-        return attrs.evolve(self, stage=DeliveryStage.DELIVERED, why="", off=False, has=self.version).paused(unix_now)
+        return self._with_version_received(DeliveryStage.DELIVERED).paused(unix_now)
+
+    def _with_version_received(self, stage: DeliveryStage) -> DestinationDeliveryState:
+        return attrs.evolve(self, stage=stage, why="", off=False, has=self.version, received=self.offered)
 
     def not_applied_yet(
         self, fault: str, unix_now: float, *, apply_within: float, served_expiry: float
@@ -516,18 +535,18 @@ class DestinationDeliveryState:
         self, fault: str, unix_now: float, *, serves_other_certificate: bool
     ) -> DestinationDeliveryState:
         """Return the state after the destination was verified. `fault` is empty if it serves the certificate."""
-        cleared = self.not_verified("")
         if not fault:
-            return attrs.evolve(
-                cleared, stage=DeliveryStage.SERVED, why="", off=False, has=self.version, waiting_since=0.0
-            )
+            return attrs.evolve(self._with_version_received(DeliveryStage.SERVED).not_verified(""), waiting_since=0.0)
         if self.stage in {DeliveryStage.DUE, DeliveryStage.FAILED}:  # the cause is already recorded
             return self
         # The destination is down, and probably still has the certificate.
         if self.stage is DeliveryStage.SERVED and not serves_other_certificate:
             return self.not_verified(fault, unreachable=True)
         return attrs.evolve(
-            cleared, stage=DeliveryStage.DELIVERED, why=fault, held_until=self._rollout_hold_deadline(unix_now)
+            self.not_verified(""),
+            stage=DeliveryStage.DELIVERED,
+            why=fault,
+            held_until=self._rollout_hold_deadline(unix_now),
         )
 
     def not_verified(self, reason: str, *, unreachable: bool = False) -> DestinationDeliveryState:

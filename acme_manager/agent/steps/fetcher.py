@@ -35,6 +35,7 @@ from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.times import format_approximate_duration
 
 _log = structlog.get_logger(__name__)
@@ -115,7 +116,7 @@ class CertificateFetcher:
         other_hosts = await list_other_hosts_using_certificate(self.context.server_client, server_certificate)
         if other_hosts:
             key_holders = [
-                host for host, installed in other_hosts.items() if installed == server_certificate.fingerprint
+                host for host, installed in other_hosts.items() if is_same_version(installed, server_certificate)
             ]
             hosts = " or ".join(sorted(key_holders or other_hosts))
             raise PlannedStepFailed(

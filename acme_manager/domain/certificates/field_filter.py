@@ -6,6 +6,7 @@ import attrs
 
 from acme_manager.domain.access.filter import normalize_primary_name
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.version import is_same_version
 
 
 @attrs.frozen(kw_only=True)
@@ -29,7 +30,7 @@ class CertificateFieldFilter:
             (not self.issuer or certificate.issuer == self.issuer)
             and (not self.name or certificate.name == self.name)
             and (not self.serial or certificate.serial == self.serial)
-            and (not self.fingerprint or self.fingerprint in {certificate.fingerprint, certificate.leaf_sha256})
+            and (not self.fingerprint or is_same_version(self.fingerprint, certificate))
             and (
                 not self.domain
                 or certificate.domain == self.literal_domain

@@ -124,6 +124,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | endpoints have `confirmed_addresses`; older leaders would drop the field |
 | 34 | an offboarding in progress has `demoted_uid`; older leaders would not finish the demotion |
 | 34 | certificates in host reports can name their `services`, only for display; older nodes work without this |
+| 34 | certificates in host reports can have `not_after`; older nodes ignore the field, and estimate the expiry |
 """
 
 from __future__ import annotations

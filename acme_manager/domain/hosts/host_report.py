@@ -127,7 +127,8 @@ class ReportedService:
 class InstalledCertificate:
     """A certificate that is installed on a host, with the result of the deployment verification.
 
-    - `fingerprint`: the `fingerprint` from the certificate's metadata on the server.
+    - `fingerprint`: the `fingerprint` from the certificate's metadata on the server. Its `leaf_sha256` is accepted too.
+    - `serial`, `not_after`: the serial number and the expiry (RFC 3339) of the installed leaf certificate.
     - `installed_at`: the time of installation, in RFC 3339.
     - `check`: the endpoint that the agent probes: `host:port` or `host:port/protocol`.
     - `served`: the result of the probe.
@@ -148,6 +149,7 @@ class InstalledCertificate:
     name: str = ""
     fingerprint: str = ""
     serial: str = ""
+    not_after: str = ""
     installed_at: str = ""
     check: str = ""
     served: ServedCertificateProbe | None = None
@@ -169,6 +171,21 @@ class InstalledCertificate:
             return self.check
         service, port = failing[0]
         return f"{service}:{port}"
+
+    @property
+    def end(self) -> datetime | None:
+        """When the installed certificate expires; None if unknown."""
+        return datetime.fromisoformat(self.not_after) if self.not_after else None
+
+    @property
+    def expiry_in_use(self) -> datetime | None:
+        """When the served certificate expires, or the installed certificate if no probe has seen another one."""
+        served = self.served
+        if served is None:
+            return self.end
+        if served.shown and not served.ok:
+            return served.end
+        return served.end or self.end
 
     @property
     def pending_deadline(self) -> datetime | None:
@@ -267,6 +284,11 @@ class AgentHostReport:
     def without_pending_deliveries(self) -> AgentHostReport:
         """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
         certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates)
+
+    def without_expiry(self) -> AgentHostReport:
+        """Return the report without the expiry of installed certificates, which the server then estimates."""
+        certificates = tuple(attrs.evolve(installed, not_after="") for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates)
 
     @property
@@ -458,7 +480,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         (service.name, service.check, _build_probe_key(service.served), service.unseen)
         for service in installed.services
     )
-    version = installed.fingerprint, installed.serial, installed.installed_at
+    version = installed.fingerprint, installed.serial, installed.not_after, installed.installed_at
     return (
         installed.issuer,
         installed.domain,

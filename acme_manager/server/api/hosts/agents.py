@@ -25,6 +25,7 @@ from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.discovery.discovered import DiscoveryReport
 from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS
 from acme_manager.domain.hosts.host_report import (
@@ -294,7 +295,7 @@ def _build_host_deployment_response(
         installed,
         host.report,
         reported_at=from_unix_milliseconds(host.last_reported_at(installed)),
-        current=installed.fingerprint == certificate.fingerprint,
+        current=is_same_version(installed.fingerprint, certificate),
         use=current_services().hosts.catalogue.evaluate_deployment(host, installed).use,
         connected=connected,
         # msgspec sorts the attributes of attrs values.

@@ -9,6 +9,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL, Deployment, Evidence, PlaceKind
 from acme_manager.domain.deployments.downloads import PlaceRecord
 from acme_manager.domain.endpoints.status import EndpointStatus
@@ -27,9 +28,9 @@ def build_host_deployment(host: HostReport, installed: InstalledCertificate, cer
     if served is not None and served.shown and not served.ok:
         served_serial = normalize_serial(served.serial)
         versions[served_serial] = served.end or expiry_by_serial.get(served_serial)
-    is_current = installed.fingerprint == certificate.fingerprint
+    is_current = is_same_version(installed.fingerprint, certificate)
     installed_serial = normalize_serial(certificate.serial if is_current else installed.serial)
-    versions.setdefault(installed_serial, expiry_by_serial.get(installed_serial))
+    versions.setdefault(installed_serial, expiry_by_serial.get(installed_serial) or installed.end)
     return Deployment(
         kind=PlaceKind.HOST,
         place=host.report.host,

@@ -26,7 +26,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report as told
 
 HERE = InstalledFilesState(
-    certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new"
+    certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new", serial="0a"
 )
 FILES_MISSING = InstalledFilesState(certificate=FileState.MISSING, key=FileState.PRESENT, chain=FileState.MISSING)
 WWW = ConfiguredCertificate(domain="www.example.com", issuer="le", check="127.0.0.1:443")
@@ -83,11 +83,11 @@ def test_report_has_installed_and_served_certificates() -> None:
 
 
 @pytest.mark.parametrize(
-    "server", [{}, FailedServerQuery("away"), {WWW.identity: replace(PRESENT, fingerprint="newer")}]
+    "server", [{}, FailedServerQuery("away"), {WWW.identity: replace(PRESENT, fingerprint="newer", serial="0b")}]
 )
-def test_serial_is_not_guessed_for_a_certificate_unknown_to_the_server(server: Any) -> None:
+def test_installed_serial_is_reported_whatever_the_server_has(server: Any) -> None:
     (installed,) = build_host_report("web1", situation(server=server, record={}), {}, 0.0).certificates
-    assert (installed.domain, installed.fingerprint, installed.serial) == ("www.example.com", "new", "")
+    assert (installed.domain, installed.fingerprint, installed.serial) == ("www.example.com", "new", "0a")
     assert (installed.installed_at, installed.served) == ("", None)
 
 

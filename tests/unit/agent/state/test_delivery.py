@@ -18,6 +18,7 @@ from acme_manager.agent.state.model import (
     select_due_deployments,
     update_deployments_after_verification,
 )
+from acme_manager.domain.certificates.version import CertificateVersion
 
 NOW, HOUR, DAY = 1_800_000_000.0, 3600.0, 86400.0
 OWN, COMMON = frozenset({PostDeployHook.OWN}), frozenset({PostDeployHook.COMMON})
@@ -113,7 +114,9 @@ def test_shared_command_runs_once_for_all_certificates(
     assert list(groups)[-1] == common
 
 
-NEW = DestinationDeliveryState().of("new")
+NEW_VERSION = CertificateVersion(fingerprint="new bundle", leaf_pem_sha256="new")
+NEWER_VERSION = CertificateVersion(fingerprint="newer bundle", leaf_pem_sha256="newer")
+NEW = DestinationDeliveryState().of(NEW_VERSION)
 SERVED = NEW.with_attempt_started(NOW).delivered(NOW).with_verification_result("", NOW, serves_other_certificate=False)
 
 
@@ -130,7 +133,7 @@ def test_destination_is_done_when_deployed_and_no_other_certificate_is_served() 
     assert mismatched.blocks_later_destinations(NOW)
     assert failed.with_verification_result("no answer", NOW, serves_other_certificate=False) == failed
     assert NEW.with_verification_result("", NOW, serves_other_certificate=False).has == "new"  # deployed by other means
-    assert SERVED.of("new") == SERVED
+    assert SERVED.of(NEW_VERSION) == SERVED
 
 
 def test_backoff_grows_until_served_and_resets_with_the_next_version() -> None:
@@ -147,7 +150,11 @@ def test_backoff_grows_until_served_and_resets_with_the_next_version() -> None:
         assert not state.is_in_backoff(now, destination_responds=True)
     assert delays[:3] == [240, 480, 960]
     assert delays[-1] == DAY
-    assert (state.of("newer").tries, state.of("newer").has, state.of("newer").stage) == (0, "new", DeliveryStage.DUE)
+    assert (state.of(NEWER_VERSION).tries, state.of(NEWER_VERSION).has, state.of(NEWER_VERSION).stage) == (
+        0,
+        "new",
+        DeliveryStage.DUE,
+    )
 
 
 def test_backoff_ends_when_a_device_comes_online_but_not_after_a_login_failure() -> None:

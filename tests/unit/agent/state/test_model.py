@@ -26,7 +26,7 @@ def test_missing_fields_get_their_defaults() -> None:
     entries = {"web": {"issuer": "ca", "domain": "www.example.com"}}
     notes = parse_state_file(json.dumps({"version": 1, "certificates": entries, "handovers": {"nas web": {}}}))
     assert {name: value for name, value in attrs.asdict(notes.certificates["web"]).items() if value} == entries["web"]
-    assert {name for name, value in attrs.asdict(notes.handovers["nas web"]).items() if value} == {"stage"}
+    assert notes.handovers["nas web"] == DestinationDeliveryState()
     assert not notes.deliveries
     assert not notes.configurations
 

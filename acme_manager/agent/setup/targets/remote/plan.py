@@ -188,7 +188,7 @@ def _describe_result(status: DestinationStatus) -> TargetResult:
         proof = f"served at {destination.check}" if destination.check else "read back"
         lines = [f"{destination.name}: delivered, and {proof}."]
         if not destination.check:
-            lines.append("No service was verified, because -check has no address. The server shows 'Not verified'.")
+            lines.append("No service was verified, because -check has no address.")
         return TargetResult(lines=lines, is_complete=True)
     lines = [f"{destination.name}: {status.status_text}", "The destination is saved, and gets each renewal."]
     return TargetResult(lines=lines, is_complete=status.is_pending)

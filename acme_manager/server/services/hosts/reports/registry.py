@@ -35,6 +35,7 @@ from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
@@ -417,7 +418,7 @@ class HostReportRegistry:
             has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
             lacks_chain=installed.lacks_chain,
             removed_names=tuple(failed_probe.removed_names) if failed_probe else (),
-            predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
+            predecessor_expiry=installed.expiry_in_use if status.is_outdated else None,
         )
 
     def deployment_state(
@@ -425,7 +426,7 @@ class HostReportRegistry:
     ) -> HostDeploymentStatus:
         """Return a certificate's deployment state on a host. A host with an old one installed can't serve the new."""
         if self._is_delivery_pending(host, installed, certificate):
-            is_current = installed.fingerprint == certificate.fingerprint
+            is_current = is_same_version(installed.fingerprint, certificate)
             return HostDeploymentStatus.ARRIVING if is_current else HostDeploymentStatus.NOT_INSTALLED
         served = installed.served
         delivered = host.report.redelivers or not installed.check  # only agents run checks
@@ -479,9 +480,9 @@ class HostReportRegistry:
 
     def is_outdated(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host should have the current certificate, and has another one installed."""
-        return installed.fingerprint != certificate.fingerprint and not self._is_valid_acme_client_alternative(
-            installed.serial, certificate
-        )
+        if is_same_version(installed.fingerprint, certificate):
+            return False
+        return not self._is_valid_acme_client_alternative(installed.serial, certificate)
 
     def has_revoked_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host has installed or serves a revoked earlier version of a certificate."""

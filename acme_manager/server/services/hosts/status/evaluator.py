@@ -455,7 +455,7 @@ class HostEvaluator:
             severity = Severity.BUSY
             until = installed.pending_deadline
         elif use.needs_attention:
-            until = installed.served.end if installed.served and use.is_outdated else None
+            until = installed.expiry_in_use if use.is_outdated else None
             conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
             if conditions.is_deployment_overdue(use, now):
                 severity = conditions.compute_outdated_host_severity(now)

@@ -113,10 +113,10 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             yield self._build_outage(None, certificate=key)
         elif status.is_outdated or reports.is_outdated(installed, certificate):
             conditions = self.evaluator.get_rollout(facts).conditions
-            served_expiry = installed.served.end if installed.served else None
-            has_expired = served_expiry is not None and served_expiry <= self.now
+            reported_expiry = installed.expiry_in_use
+            has_expired = reported_expiry is not None and reported_expiry <= self.now
             if has_expired or self._is_report_stale(installed) or conditions.is_past_deployment_deadline(self.now):
-                expiry = served_expiry or _estimate_old_certificate_expiry(installed, certificate, conditions)
+                expiry = reported_expiry or _estimate_old_certificate_expiry(installed, certificate, conditions)
                 yield self._build_outage(expiry, certificate=key)
         elif self._is_report_stale(installed):
             yield self._build_outage(facts.validity.end, certificate=key)
