@@ -27,6 +27,7 @@ from acme_manager.agent.config.load import (
     wait_until_file_settles,
 )
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.config.run_lock import lock_config_for_run
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.delivery import DestinationDeliveryPass
 from acme_manager.agent.destinations.program import file_changed_at
@@ -44,7 +45,7 @@ from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_
 from acme_manager.agent.monitoring.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.phases.apply import PlanExecutor, PlannedStepResult
-from acme_manager.agent.phases.exports import update_exports
+from acme_manager.agent.phases.deployment import DeploymentRequest, ServiceDeployer, ServiceOutcome
 from acme_manager.agent.phases.failed_requests import track_failed_requests
 from acme_manager.agent.phases.inspection import (
     absolute_config_path,
@@ -92,7 +93,8 @@ from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
 from acme_manager.agent.steps.model import OrderRetryState
 from acme_manager.agent.trust.trust_store import TrustFileUpdater
-from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
+from acme_manager.agent.verification.results import DeploymentVerificationResult
+from acme_manager.agent.verification.verifier import DeploymentVerifier
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.net.tls import get_trust_store_fingerprint
 from acme_manager.common.plugin_runner import PluginRunner
@@ -134,6 +136,7 @@ class AgentRunResult(msgspec.Struct, frozen=True, kw_only=True):
     step_results: Sequence[PlannedStepResult] = ()
     problems: Sequence[str] = ()
     unverified: Sequence[str] = ()
+    services: Mapping[str, ServiceOutcome] = {}  # by `LocalService.key`
     exit_code: int = OK
 
 
@@ -217,8 +220,18 @@ class AgentRunner:
                 self.reporter.mark_reports_as_due()
                 raise
 
+    async def deploy_service(self, key: str, wait_seconds: float, *, force_hook: bool = True) -> AgentRunResult:
+        """Perform a run for a service that was just configured; see `DeploymentRequest`. Raises ConfigInvalid."""
+        request = DeploymentRequest(key=key, wait_seconds=wait_seconds, force_hook=force_hook)
+        return await self.plan_and_apply(request=request)
+
     async def plan_and_apply(
-        self, *, forced: bool = False, cleanup: bool = False, periodic: bool = False
+        self,
+        *,
+        forced: bool = False,
+        cleanup: bool = False,
+        periodic: bool = False,
+        request: DeploymentRequest | None = None,
     ) -> AgentRunResult:
         """Perform a run. Raises ConfigInvalid, and changes nothing, if the configuration has never been usable.
 
@@ -226,7 +239,10 @@ class AgentRunner:
         A `periodic` run that has nothing to do needs no new list from the server.
         """
         try:
-            async with self.prepare_run(forced=forced, cleanup=cleanup, periodic=periodic) as prepared:
+            async with (
+                lock_config_for_run(self.flags.config_path, exclusive=request is not None),
+                self.prepare_run(forced=forced, cleanup=cleanup, periodic=periodic) as prepared,
+            ):
                 self.metrics.config_error.set(prepared.loaded.load_error is not None)
                 with suppress(OSError):
                     record_start = partial(
@@ -235,7 +251,7 @@ class AgentRunner:
                         interval=self.flags.check_config_interval,
                     )
                     await prepared.context.state_file.apply_change(record_start)
-                return await self.apply_plan(prepared)
+                return await self.apply_plan(prepared, request)
         except ConfigInvalid:
             self.metrics.config_error.set(1)
             raise
@@ -386,7 +402,7 @@ class AgentRunner:
         self.metrics.server_list.certificates = by_identity
         return by_identity
 
-    async def apply_plan(self, prepared: PreparedRun) -> AgentRunResult:
+    async def apply_plan(self, prepared: PreparedRun, request: DeploymentRequest | None = None) -> AgentRunResult:
         """Apply the planned steps, then run the hooks, verify, report, deliver to destinations and revoke."""
         self.metrics.role.set(ROLE_PULL_ONLY if prepared.context.config.requests_nothing else ROLE_FULL)
         if prepared.context.config == AgentConfig():
@@ -402,6 +418,9 @@ class AgentRunner:
         )
         await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
+        to_verify = [identity for identity in prepared.identities_to_verify if identity != self.unconfigured_identity]
+        deployer = ServiceDeployer(prepared, hooks, self.verifier, to_verify, request)
+        await deployer.verify_before_retries()
         steps = filterfalse(executor.is_in_order_backoff, prepared.steps)
         pre_command_errors = await hooks.run_pre_command(steps)
         if pre_command_errors:  # certificates that the server has renewed are still installed
@@ -415,20 +434,18 @@ class AgentRunner:
         prepared = await self._merge_received_certificates(prepared, executor)
         problem_steps += await self.trust_files.update_all_issuers(prepared.context)
 
-        deployed = set(hooks.due_deployments)
-        command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
-        exports = await update_exports(hooks)  # after the commands, which may have caused a rollback
-        deployed |= exports.reloaded
-        problem_steps += exports.problems
-        command_errors += exports.command_errors
+        await deployer.write_and_reload()
         await track_failed_requests(prepared, step_results)
-        verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
+        verification, not_served = await deployer.verify()
+        problem_steps += deployer.list_write_problems()
+        command_errors = [*pre_command_errors, *hooks.list_post_command_errors()]
+        result = AgentRunResult(step_results=step_results, services=deployer.build_outcomes(verification))
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
             manual_steps = await record_problems_and_warnings(
                 prepared, verification, problem_steps, command_failed=bool(command_errors)
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
-                await self._send_host_report(prepared, verification, manual_steps, deployed)
+                await self._send_host_report(prepared, verification, manual_steps, hooks.attempted)
         problems = [step.message for step in problem_steps]
         problems += not_served
         problems += hooks.nonfatal_errors
@@ -438,20 +455,20 @@ class AgentRunner:
 
         server = prepared.plan_input.server
         if isinstance(server, FailedServerQuery):
-            return AgentRunResult(
-                step_results=step_results, problems=[*problems, *command_errors, server.reason], exit_code=UNREACHABLE
-            )
+            return replace(result, problems=[*problems, *command_errors, server.reason], exit_code=UNREACHABLE)
         with collecting_state_write_errors(problems):
             if not pre_command_errors:
                 problems += await revoke_replaced_versions(
-                    prepared.context, {*verification.not_revocable, *exports.failed}, verification.not_seen
+                    prepared.context,
+                    {*verification.not_revocable, *deployer.find_incomplete_identities()},
+                    verification.not_seen,
                 )
 
         exit_code = _compute_run_exit_code(command_errors, problems)
         if exit_code == OK:
             self.metrics.last_run.set(self.clock.now().timestamp())
-        return AgentRunResult(
-            step_results=step_results,
+        return replace(
+            result,
             problems=[*problems, *command_errors],
             unverified=delivery_result.unverified,
             exit_code=exit_code,
@@ -523,42 +540,6 @@ class AgentRunner:
             config_changed_at=file_changed_at(Path(self.flags.config_path)),
         )
 
-    async def _verify_local_services(
-        self, prepared: PreparedRun, hooks: HookRunner, deployed: Collection[str]
-    ) -> tuple[DeploymentVerificationResult, list[str]]:
-        """Verify that services serve the installed certificates. Return the results, and the problems among them."""
-        context = prepared.context
-        verification = await self.verifier.verify_deployments(
-            context.config,
-            [identity for identity in prepared.identities_to_verify if identity != self.unconfigured_identity],
-            context.server_time,
-            changed=deployed,
-            failed_reloads=prepared.failed_commands,
-            read_only=False,
-        )
-        results = verification.results
-        faults = {
-            identity: "" if result.ok else result.message
-            for identity, result in results.items()
-            if not result.unverified
-        }
-        failed = {identity for identity, result in results.items() if result.is_failure}
-        retries = await hooks.record_verification_results(
-            faults, {identity for identity in failed if results[identity].serial}
-        )
-        problems = [
-            f"{identity} is installed, but not deployed: {reason}"
-            for identity, reason in retries.items()
-            if identity not in failed
-        ]
-        verification = replace(verification, hook_retries=retries)
-        failed_checks = {identity for identity, result in verification.checked.items() if result.is_failure}
-        for identity, reason in verification.problems.items():
-            problems.append(
-                f"{identity} is not served: {reason}" if identity in failed_checks else f"{identity}: {reason}"
-            )
-        return verification, problems
-
     async def _send_host_report(
         self,
         prepared: PreparedRun,
@@ -583,6 +564,7 @@ class AgentRunner:
                 verification.results,
                 context.unix_now,
                 addresses=verification.addresses,
+                services=verification.services.values(),
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.common.discover else (),
             crls=await self.trust_files.list_crls_for_report(context.common.certificate_dir),

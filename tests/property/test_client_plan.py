@@ -26,12 +26,11 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.agent.planning.planner import plan_steps
+from acme_manager.agent.state.local_deployments import LocalDeploymentState, PostDeployHook
 from acme_manager.agent.state.model import (
     AgentState,
     CertificateStateEntry,
     ImportRecord,
-    LocalDeploymentState,
-    PostDeployHook,
     parse_state_file,
     serialize_state_file,
 )

@@ -20,7 +20,7 @@ from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLE
 from acme_manager.agent.state.model import AgentState, DeliveryStage, DestinationDeliveryState
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
 from acme_manager.agent.verification.probe import TlsProbeResult
-from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.pki_files import PkiFile
@@ -62,7 +62,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         context = prepared.context
         state = context.state
         verification = await runner.verifier.verify_deployments(
-            context.config, prepared.identities_to_verify, context.server_time, failed_reloads=prepared.failed_commands
+            context.config, prepared.identities_to_verify, context.server_time, prepared.hook_activity
         )
         to_do = {identity: reason for identity, (_, reason) in prepared.manual_actions.items()}
         to_do[_THIS_HOST] = "; ".join(_list_host_problems(prepared))
@@ -99,7 +99,7 @@ def _compute_status_exit_code(
     state = prepared.context.state
     if isinstance(prepared.plan_input.server, FailedServerQuery):
         return UNREACHABLE
-    if state.command_failed and (whole_host or any(_has_failed_command(state, identity) for identity in selected)):
+    if state.command_failed and (whole_host or prepared.failed_commands.keys() & selected):
         return COMMAND_FAILED
     if any(subject in with_problems or _has_failed_destination(prepared, subject) for subject in selected):
         return INCOMPLETE
@@ -114,11 +114,6 @@ def _find_damaged_certificates(prepared: PreparedRun) -> Collection[str]:
         for identity, disk in prepared.plan_input.disk.items()
         if identity in with_planned_change and _describe_file_damage(disk)
     }
-
-
-def _has_failed_command(state: AgentState, identity: str) -> bool:
-    deployment = state.deliveries.get(identity)
-    return deployment is not None and bool(deployment.why) and not deployment.next_try
 
 
 def _has_failed_destination(prepared: PreparedRun, identity: str) -> bool:

@@ -344,10 +344,11 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                     for identity in selected
                 ]
             hooks = HookRunner(context=context, environ=self.runner.environ)
-            command_errors = [] if self._flags.dry_run else await hooks.run_post_commands()
+            if not self._flags.dry_run:
+                await hooks.run_post_commands()
         if any([*problems, *hooks.nonfatal_errors]):
             return INCOMPLETE
-        return COMMAND_FAILED if command_errors else OK
+        return COMMAND_FAILED if hooks.list_post_command_errors() else OK
 
     async def _confirm_and_delete_certificate(
         self, executor: PlanExecutor, identity: str, on_server: Mapping[str, Certificate], print_result: PrintResult

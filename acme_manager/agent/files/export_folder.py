@@ -72,7 +72,7 @@ def require_usable_export_folder(export: CertificateExport) -> None:
 
 
 def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: datetime) -> bool:
-    """Bring the folder up to date, and return True if the service has yet to load the files.
+    """Bring the folder up to date, and return True if the files have changed.
 
     `domain` is the alias in keystores.
     Raises InstallRefused, OSError, ValueError for unreadable parts, and LookupError for an unknown user or group.
@@ -87,7 +87,7 @@ def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: 
             if record.ownership != ids:
                 _write_record(folder, replace(record, ownership=ids))
             _warn_about_access_lost_at_renewal(folder, export, ids)
-            return record.needs_reload
+            return False
         contents = {_KEY_FILE_NAME: parts.key.encode()}
         for name, file_format in formats.items():
             contents[name] = encode_certificate_file(file_format, parts, settings, now)
@@ -99,10 +99,19 @@ def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: 
     return True
 
 
-def record_export_reload(export: CertificateExport, *, succeeded: bool) -> None:
-    """Record whether the service has loaded the files. Raises InstallRefused and OSError."""
+def is_reload_pending(export: CertificateExport) -> bool:
+    """Return whether the service has yet to load the files. Raises InstallRefused and OSError.
+
+    The mark is written before the files, so it outlasts a crash, a lost state file and a change of the agent's release.
+    """
     with _open_folder(export.folder, create=False) as folder:
-        _write_record(folder, replace(_read_record(folder), needs_reload=not succeeded))
+        return _read_record(folder).needs_reload
+
+
+def mark_export_as_loaded(export: CertificateExport) -> None:
+    """Record that the service has loaded the files. Raises InstallRefused and OSError."""
+    with _open_folder(export.folder, create=False) as folder:
+        _write_record(folder, replace(_read_record(folder), needs_reload=False))
 
 
 def _warn_about_access_lost_at_renewal(folder: int, export: CertificateExport, ids: tuple[int, int]) -> None:

@@ -122,6 +122,11 @@ class HookCommand(msgspec.Struct, frozen=True, kw_only=True):
             return outline if _SEPARATORS & set(outline.split()) else self.program
         return f"{self.program} {option} {outline}".strip()
 
+    @property
+    def timeout_message(self) -> str:
+        """The beginning of the error that `run_hook_command` returns after a timeout."""
+        return f"'{self.label}' timed out and was terminated after {self.timeout:g} s"
+
     def explain_why_unrunnable(self) -> str:
         """Return why the program can't be run on this host; empty if it can, or if only a shell can find out."""
         folders = build_program_search_path(os.environ)
@@ -178,10 +183,7 @@ async def run_hook_command(command: HookCommand, changed_identities: Sequence[st
                 with trio.move_on_after(_SIGTERM_GRACE_SECONDS + _SIGKILL_WAIT_SECONDS, shield=True):
                     await _terminate_process_group(process)
         if exit_code is None:
-            return (
-                f"'{command.label}' timed out and was terminated after {command.timeout:g} "
-                f"s{_format_output_tail(output)}"
-            )
+            return f"{command.timeout_message}{_format_output_tail(output)}"
         if exit_code:
             privilege_hint = await trio.to_thread.run_sync(_describe_missing_root_privileges)
             return f"'{command.label}' exited with code {exit_code}{_format_output_tail(output)}{privilege_hint}"

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 
 import attrs
 import structlog
 import trio
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
 from acme_manager.agent.hooks.command import HookCommand, run_hook_command
@@ -25,34 +25,52 @@ from acme_manager.agent.planning.safety_checks import ROLLBACK_RETRY_DELAY_SECON
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
-from acme_manager.agent.state.model import (
-    CertificateStateEntry,
-    DeliveryStage,
+from acme_manager.agent.state.local_deployments import (
     LocalDeployments,
     LocalDeploymentState,
     PostDeployHook,
     group_deployments_by_command,
+    is_export_key,
     select_due_deployments,
-    update_deployments_after_verification,
 )
+from acme_manager.agent.state.model import CertificateStateEntry, DeliveryStage
 from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+from acme_manager.domain.targets.restart_hooks import is_restart_hook
 
 _log = structlog.get_logger(__name__)
 _SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})
+_TIMEOUT_ADVICE = "If the service needs more time, increase post_cmd_timeout in 'common'"
 
 
-@attrs.frozen(kw_only=True)
+@attrs.frozen
+class _PostCommandError:
+    """The error of a command that ran for the services with these `keys`."""
+
+    message: str
+    keys: Collection[str]
+    is_timeout: bool = False
+
+
+@attrs.define(kw_only=True, eq=False)
 class HookRunner:
     """Runs `pre_cmd_run` and `post_cmd_run`, and rolls back certificates that make `post_cmd_run` fail."""
 
     context: RunContext
     environ: Mapping[str, str] = attrs.field(repr=False)
     nonfatal_errors: list[str] = attrs.field(factory=list)  # errors that did not make a command fail
+    attempted: set[str] = attrs.field(factory=set)  # the keys of the services that this run has deployed
+    answering: Collection[str] = ()  # the keys of the services that have answered this run's latest verification
+    _errors: list[_PostCommandError] = attrs.field(factory=list)
+
+    @cached_property
+    def services(self) -> Mapping[str, LocalService]:
+        """The configured services, by key."""
+        return {service.key: service for service in list_local_services(self.context.config)}
 
     @property
     def common(self) -> CommonSection:
@@ -66,11 +84,35 @@ class HookRunner:
             self.context.state.deliveries, self.context.unix_now, forced=self.context.forced
         )
         return {
-            identity: deployment
-            for identity, deployment in deployments.items()
-            if self.common.cmd_enabled
-            or not (self._post_commands_by_identity.get(identity) or self.common.post_cmd_run)
+            key: deployment
+            for key, deployment in deployments.items()
+            if (self.common.cmd_enabled or not self._get_first_command_line(key)) and not self.is_result_pending(key)
         }
+
+    def get_identity(self, key: str) -> str:
+        """Return the identity of a service's certificate. Files without an entry have their identity as the key."""
+        return self.services[key].identity if key in self.services else key
+
+    def has_command(self, key: str) -> bool:
+        """Return whether deploying a service runs any command."""
+        return self.common.cmd_enabled and bool(self._get_first_command_line(key).strip())
+
+    def has_hooks_left(self, key: str) -> bool:
+        """Return whether a hook of a service has yet to succeed."""
+        deployment = self.context.state.deliveries.get(key)
+        return bool(deployment and deployment.left)
+
+    def is_result_pending(self, key: str) -> bool:
+        """Return whether a service has not answered since its hook, and still has time to start."""
+        return key not in self.answering and self.context.state.deliveries[key].may_be_starting(self.context.unix_now)
+
+    def list_post_command_errors(self, key: str = "") -> list[str]:
+        """Return this run's errors, for one service or for all. A timeout is no error if the command has worked."""
+        return [
+            error.message
+            for error in self._errors
+            if (not key or key in error.keys) and (not error.is_timeout or any(map(self.has_hooks_left, error.keys)))
+        ]
 
     async def run_pre_command(self, steps: Iterable[PlannedStep]) -> list[str]:
         """Run `pre_cmd_run` if anything is about to change on the server, and return its errors."""
@@ -79,114 +121,111 @@ class HookRunner:
             self._build_command_if_enabled(self.common.pre_cmd_run, self.common.pre_cmd_timeout), changing
         )
 
-    async def run_post_commands(self) -> list[str]:
-        """Run the due `post_cmd_run` commands, the certificates' own before the common one, and return the errors.
+    async def run_post_commands(self, written_exports: Collection[str] = ()) -> None:
+        """Run the due `post_cmd_run` commands of the entries and of the `written_exports`, once in each run.
 
         If a command fails, certificates with `rollback` return to their previous version, and the command runs again.
         If it fails again, the new version is not the cause: that version is reinstalled, and from then on only the
         command is retried.
         """
-        problems: list[str] = []
-        deployments = self.due_deployments
-        await self._save_deployments(deployments)
-        for command_line, hooks_by_identity in group_deployments_by_command(
-            deployments, self._post_commands_by_identity, self.common.post_cmd_run
-        ).items():
-            command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
-            errors = await self._run_and_record_post_command(command, hooks_by_identity)
-            problems += errors
-            if errors:
-                problems += await self._roll_back_and_retry_command(command, hooks_by_identity)
-        return problems
-
-    async def run_export_command(self, command_line: str, identity: str) -> list[str]:
-        """Run the `post_cmd_run` of one of a certificate's exports, and return its errors."""
-        command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
-        return await self._run_and_log_command(command, [identity])
-
-    async def record_verification_results(
-        self, faults: Mapping[str, str], serving_other_certificate: Collection[str]
-    ) -> dict[str, str]:
-        """Record what services serve, and return by identity why and when `post_cmd_run` will be retried.
-
-        The arguments are those of `update_deployments_after_verification`.
-        """
-        await self._save_deployments(
-            update_deployments_after_verification(self.context.state.deliveries, faults, serving_other_certificate)
-        )
-        return {
-            identity: (
-                f"{_add_log_advice(deployment.why) if identity in serving_other_certificate else deployment.why}; "
-                f"post_cmd_run is retried after {datetime.fromtimestamp(deployment.next_try, UTC):%H:%M} UTC"
-            )
-            for identity, deployment in self.context.state.deliveries.items()
-            if not deployment.served
-            and deployment.is_in_backoff(self.context.unix_now)
-            and not deployment.may_hook_be_running(self.context.unix_now, self.common.post_cmd_timeout)
-            and self._build_command_if_enabled(
-                self._post_commands_by_identity.get(identity, "") or self.common.post_cmd_run, 0
-            )
+        deployments = {
+            key: deployment
+            for key, deployment in self.due_deployments.items()
+            if key not in self.attempted and (key in written_exports or not is_export_key(key))
         }
+        self.attempted.update(deployments)
+        await self.save_deployments(deployments)
+        own_commands = {key: service.hook for key, service in self.services.items()}
+        hooks_by_command = group_deployments_by_command(deployments, own_commands, self.common.post_cmd_run)
+        for command_line, hooks_by_key in hooks_by_command.items():
+            command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
+            error = await self._run_and_record_post_command(command, hooks_by_key)
+            if error:
+                self._errors.append(error)
+                await self._roll_back_and_retry_command(command, hooks_by_key)
 
     async def _run_and_record_post_command(
-        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
-    ) -> list[str]:
-        """Run a command and return its errors. The attempt is recorded first, as the command may stop this agent."""
-        previous = {identity: self.context.state.deliveries[identity] for identity in hooks_by_identity}
-        if command is not None:
-            await self._save_deployments(
-                {
-                    identity: deployment.with_attempt_started(self.context.unix_now)
-                    for identity, deployment in previous.items()
-                }
+        self, command: HookCommand | None, hooks_by_key: Mapping[str, frozenset[PostDeployHook]]
+    ) -> _PostCommandError | None:
+        """Run a command and return its error. The attempt is recorded first, as the command may stop this agent."""
+        previous = {key: self.context.state.deliveries[key] for key in hooks_by_key}
+        unix_now = self.context.unix_now
+        if command is None:
+            await self.save_deployments(
+                {key: previous[key].without(hooks, unix_now) for key, hooks in hooks_by_key.items()}
             )
-        errors = await self._run_and_log_command(command, list(hooks_by_identity))
-        updated = {
-            identity: deployment.without(hooks_by_identity[identity], self.context.unix_now)
-            for identity, deployment in previous.items()
-        }
-        if command is not None and errors:
-            reason = f"{FAILED_RELOAD_ERROR}, because {describe_failed_reload(command.text, errors[0])}"
-            updated = {identity: attrs.evolve(deployment, why=reason) for identity, deployment in previous.items()}
-        await self._save_deployments(updated)
-        return errors
+            return None
+        await self.save_deployments(
+            {
+                key: attrs.evolve(deployment.with_attempt_started(unix_now), hook_ran_at=unix_now)
+                for key, deployment in previous.items()
+            }
+        )
+        errors = await self._run_and_log_command(command, list(dict.fromkeys(map(self.get_identity, hooks_by_key))))
+        error = None
+        if errors:
+            is_timeout = errors[0].startswith(command.timeout_message)
+            message = f"{errors[0]}. {_TIMEOUT_ADVICE}" if is_timeout else errors[0]
+            error = _PostCommandError(message, hooks_by_key.keys(), is_timeout)
+        await self.save_deployments(
+            {key: self._conclude_attempt(previous[key], hooks, command, error) for key, hooks in hooks_by_key.items()}
+        )
+        return error
+
+    def _conclude_attempt(
+        self,
+        deployment: LocalDeploymentState,
+        hooks: frozenset[PostDeployHook],
+        command: HookCommand,
+        error: _PostCommandError | None,
+    ) -> LocalDeploymentState:
+        """Return a service's state after the command for these hooks has ended."""
+        unix_now = self.context.unix_now
+        if error is None:
+            return attrs.evolve(deployment.without(hooks, unix_now), hook_ran_at=unix_now)
+        if error.is_timeout:
+            cause = describe_failed_reload(command.text, command.timeout_message)
+            return deployment.with_timeout(
+                hooks, f"{FAILED_RELOAD_ERROR}, because {cause}. {_TIMEOUT_ADVICE}", unix_now
+            )
+        reason = f"{FAILED_RELOAD_ERROR}, because {describe_failed_reload(command.text, error.message)}"
+        return deployment.with_failure(reason, unix_now, back_off=is_restart_hook(command.text))
 
     async def _roll_back_and_retry_command(
-        self, command: HookCommand | None, hooks_by_identity: Mapping[str, frozenset[PostDeployHook]]
-    ) -> list[str]:
-        """Retry a failed command with the previous versions, and return a message if the rollback stays in place."""
+        self, command: HookCommand | None, hooks_by_key: Mapping[str, frozenset[PostDeployHook]]
+    ) -> None:
+        """Retry a failed command with the previous versions. An export never causes a rollback."""
         deployments = self.context.state.deliveries
-        suspects = [identity for identity in hooks_by_identity if not deployments[identity].blameless]
+        suspects = [key for key in hooks_by_key if not (is_export_key(key) or deployments[key].blameless)]
         rolled_back: dict[str, PemBundle] = {}
         for identity in suspects:
             replaced_parts = await roll_back_certificate(identity, self.context)
             if replaced_parts:
                 rolled_back[identity] = replaced_parts
         if not rolled_back:
-            return []
+            return
         if await self._run_and_record_post_command(
-            command, {identity: hooks_by_identity[identity] for identity in rolled_back}
+            command, {identity: hooks_by_key[identity] for identity in rolled_back}
         ):
             for identity, parts in rolled_back.items():
                 await undo_rollback(identity, parts, self.context)
             deployments = self.context.state.deliveries
-            await self._save_deployments(
+            await self.save_deployments(
                 {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
             )
-            return []
+            return
         with collecting_state_write_errors(self.nonfatal_errors):
             for identity, parts in rolled_back.items():
                 await record_rollback(identity, parts, self.context)
-        return [f"rolled back to the previous version: {', '.join(rolled_back)}"]
+        message = f"rolled back to the previous version: {', '.join(rolled_back)}"
+        self._errors.append(_PostCommandError(message, rolled_back.keys()))
 
-    @property
-    def _post_commands_by_identity(self) -> Mapping[str, str]:
-        return {
-            identity: configured.post_cmd_run
-            for identity, configured in self.context.config.certificates_by_identity.items()
-        }
+    def _get_first_command_line(self, key: str) -> str:
+        own_command = self.services[key].hook if key in self.services else ""
+        return own_command if own_command or is_export_key(key) else self.common.post_cmd_run
 
-    async def _save_deployments(self, deployments: Mapping[str, LocalDeploymentState | None]) -> None:
+    async def save_deployments(self, deployments: Mapping[str, LocalDeploymentState | None]) -> None:
+        """Store the state of these services; None removes a state. A failed write is among the `nonfatal_errors`."""
         await self.context.state_file.apply_change(
             lambda state: state.with_deployments(deployments), self.nonfatal_errors
         )
@@ -325,8 +364,7 @@ async def revoke_replaced_versions(
     if not context.common.revoke_on_update:
         return problems
     for identity, entry in state_file.entries.items():
-        deployment = state_file.state.deliveries.get(identity)
-        if entry.fingerprint == entry.doomed or not entry.doomed or (deployment and not deployment.served):
+        if entry.fingerprint == entry.doomed or not entry.doomed:
             continue
         if identity in still_served or _is_rollout_in_progress(identity, entry, context):
             continue
@@ -369,9 +407,3 @@ def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context
         delivery.stage is DeliveryStage.SERVED and is_same_version(entry.fingerprint, delivery.received)
         for delivery in deliveries
     )
-
-
-def _add_log_advice(fault: str) -> str:
-    """Return a fault with advice to check the service's log, unless verification has given that advice already."""
-    advice = "check the service's log"
-    return fault if advice in fault else f"{fault}; {advice}, and that its configuration uses the new file"

@@ -7,9 +7,13 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.hooks.command import HookCommand
-from acme_manager.agent.state.model import LocalDeploymentState, group_deployments_by_command
+from acme_manager.agent.state.local_deployments import (
+    build_due_deployment,
+    group_deployments_by_command,
+)
 
 
 class HookTrial(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,29 +26,25 @@ class HookTrial(msgspec.Struct, frozen=True, kw_only=True):
 def plan_hook_trial(config: AgentConfig, identities: Sequence[str]) -> HookTrial:
     """Return the commands that would follow a renewal of these certificates. Blocks."""
     common = config.common
-    own_commands = {identity: entry.post_cmd_run for identity, entry in config.certificates_by_identity.items()}
-    export_commands = {
-        entry.identity: [export.post_cmd_run for export in entry.exports if export.post_cmd_run]
-        for entry in config.certificates
-    }
+    services = {service.key: service for service in list_local_services(config)}
+    identities_with_hook = {service.identity for service in services.values() if service.hook}
     skip_reasons = {}
     for identity in identities:
-        if not (own_commands.get(identity) or export_commands.get(identity) or common.post_cmd_run):
+        if not (identity in identities_with_hook or common.post_cmd_run):
             skip_reasons[identity] = "no post_cmd_run is configured"
         elif not common.cmd_enabled:
             skip_reasons[identity] = "cmd_enabled is not set"
         elif common.certificate_dir is None or not get_certificate_paths(common, identity).certificate.exists():
             skip_reasons[identity] = "the certificate is not installed"
-    deployments = {identity: LocalDeploymentState() for identity in identities if identity not in skip_reasons}
-    hooks_by_command = group_deployments_by_command(deployments, own_commands, common.post_cmd_run)
-    identities_by_command = {
-        HookCommand(text=text, timeout=common.post_cmd_timeout, shell=common.cmd_shell): list(hooks_by_identity)
-        for text, hooks_by_identity in hooks_by_command.items()
-        if text and hooks_by_identity
+    identity_by_key = {identity: identity for identity in identities if identity not in skip_reasons}
+    identity_by_key |= {
+        key: service.identity for key, service in services.items() if service.identity in identity_by_key
     }
-    for identity in deployments:
-        for text in export_commands.get(identity, ()):
+    deployments = {key: build_due_deployment(key) for key in identity_by_key}
+    own_commands = {key: service.hook for key, service in services.items()}
+    identities_by_command = {}
+    for text, hooks_by_key in group_deployments_by_command(deployments, own_commands, common.post_cmd_run).items():
+        if text and hooks_by_key:
             command = HookCommand(text=text, timeout=common.post_cmd_timeout, shell=common.cmd_shell)
-            if identity not in identities_by_command.setdefault(command, []):
-                identities_by_command[command].append(identity)
+            identities_by_command[command] = list(dict.fromkeys(identity_by_key[key] for key in hooks_by_key))
     return HookTrial(identities_by_command=identities_by_command, skip_reasons=skip_reasons)

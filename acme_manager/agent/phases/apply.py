@@ -16,7 +16,7 @@ from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.state.model import DEPLOYMENT_BACKOFF
+from acme_manager.agent.state.local_deployments import DEPLOYMENT_BACKOFF
 from acme_manager.agent.steps.fetcher import CertificateFetcher
 from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.agent.steps.keys import PrivateKeyProvider

@@ -9,6 +9,7 @@ import msgspec
 from acme_manager.agent.config.load import (
     LoadedAgentConfig,
 )
+from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
@@ -17,6 +18,8 @@ from acme_manager.agent.planning.model import (
     PlanInput,
     PlannedStep,
 )
+from acme_manager.agent.state.local_deployments import is_export_key
+from acme_manager.agent.verification.results import HookActivity
 from acme_manager.domain.hosts.facts import ManualStepCode
 
 
@@ -44,11 +47,21 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
     def failed_commands(self) -> Mapping[str, str]:
         """Why the last `post_cmd_run` failed, by certificate identity."""
         deployments = self.context.state.deliveries if self.context.common.cmd_enabled else {}
-        return {
-            identity: deployment.why
-            for identity, deployment in deployments.items()
-            if deployment.why and not deployment.next_try
+        failures = {key: deployment.why for key, deployment in deployments.items() if deployment.has_failed}
+        reasons = {key: [reason] for key, reason in failures.items() if not is_export_key(key)}
+        for service in list_local_services(self.context.config) if failures else ():
+            if service.export and service.key in failures:
+                reasons.setdefault(service.identity, []).append(f"{failures[service.key]} (service {service.name})")
+        return {identity: "; ".join(texts) for identity, texts in reasons.items()}
+
+    @property
+    def hook_activity(self) -> HookActivity:
+        """What the state file says about the services' hooks."""
+        seconds_since_hook = {
+            key: abs(self.context.unix_now - deployment.hook_ran_at)
+            for key, deployment in self.context.state.deliveries.items()
         }
+        return HookActivity(failed_identities=self.failed_commands, seconds_since_hook=seconds_since_hook)
 
     @property
     def manual_actions(self) -> Mapping[str, tuple[ManualStepCode, str]]:

@@ -25,7 +25,7 @@ from acme_manager.agent.server.report import (
 )
 from acme_manager.agent.state.matching import find_read_only_identities
 from acme_manager.agent.state.model import AgentState, ConfigListing
-from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.observability.recent_warnings import recent_warnings
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -19,6 +20,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.agent.verification.results import ServiceVerification
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
@@ -59,6 +61,7 @@ def build_host_report(
     probed_at: float,
     *,
     addresses: Mapping[str, Sequence[str]] | None = None,
+    services: Iterable[ServiceVerification] = (),
 ) -> host_report.AgentHostReport:
     """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
@@ -67,6 +70,10 @@ def build_host_report(
     verification has found.
     """
     addresses = addresses or {}
+    services_by_identity = defaultdict(list)
+    for service in services:
+        if service.name:
+            services_by_identity[service.identity].append(_build_reported_service(service, probed_at))
     certificates = [
         _build_certificate_report_entry(
             situation.for_certificate(identity),
@@ -74,7 +81,7 @@ def build_host_report(
             probed_at,
             addresses.get(identity, ()),
             only_installs=situation.config.only_installs(identity),
-        )
+        ).with_services(services_by_identity[identity])
         for identity, disk in sorted(situation.disk.items())
         if disk.fingerprint
     ]
@@ -82,6 +89,17 @@ def build_host_report(
     return host_report.AgentHostReport(
         host=host, version=__version__, certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES])
     )
+
+
+def _build_reported_service(service: ServiceVerification, probed_at: float) -> host_report.ReportedService:
+    failing_addresses = [address for address, result in service.checks.items() if result.is_failure]
+    reported = host_report.ReportedService(name=service.name, check=next(iter(failing_addresses or service.checks), ""))
+    result = service.result
+    if result is None or service.is_starting:
+        return reported
+    if result.unverified:
+        return attrs.evolve(reported, unseen=sanitize_report_text(result.message))
+    return attrs.evolve(reported, served=convert_probe_result_for_report(result, result.message, probed_at))
 
 
 def _keep_one_entry_per_certificate(

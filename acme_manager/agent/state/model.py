@@ -9,6 +9,8 @@ may be missing at any time. A `doomed` version is then revoked together with the
 the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
 So may `san`, `uid` and `from_install_entry`, which the next run records again, and a handover's
 `offered` and `received`.
+`exports` holds the deployments of exports, which those releases would mistake for certificates. If it is missing, the
+record in an export's folder still shows a pending reload.
 """
 
 from __future__ import annotations
@@ -24,7 +26,13 @@ import attrs
 import msgspec
 from cattrs import Converter
 
-from acme_manager.common.util.backoff import Backoff
+from acme_manager.agent.state.local_deployments import (
+    DEPLOYMENT_BACKOFF,
+    LocalDeployments,
+    LocalDeploymentState,
+    PostDeployHook,
+    is_export_key,
+)
 from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_utc_time
@@ -134,7 +142,7 @@ class AgentState:
         return attrs.evolve(state, certificates=_apply_mapping_changes(self.certificates, {identity: entry}))
 
     def with_deployments(self, changes: Mapping[str, LocalDeploymentState | None]) -> AgentState:
-        """Return the state with these certificates' deployments replaced, or removed where the value is None."""
+        """Return the state with these services' deployments replaced, or removed where the value is None."""
         return attrs.evolve(self, deliveries=_apply_mapping_changes(self.deliveries, changes))
 
     def with_failed_requests(self, changes: Mapping[str, CertificateStateEntry | None]) -> AgentState:
@@ -190,7 +198,7 @@ def _apply_mapping_changes(original: Mapping[str, T], changes: Mapping[str, T | 
 
 _converter = Converter()
 _LAST_RUN_FIELDS = ("problems", "warnings", "command_failed", "ran_at", "next_by")
-_PER_HOST_FIELDS = ("commands", "deliveries", *_LAST_RUN_FIELDS)
+_PER_HOST_FIELDS = ("commands", "deliveries", "exports", *_LAST_RUN_FIELDS)
 
 
 def parse_state_file(text: str, host: str = "") -> AgentState:
@@ -219,6 +227,7 @@ def parse_state_file(text: str, host: str = "") -> AgentState:
             }
             for identity, deployment in deployments.items()
         }
+        document["deliveries"] |= own_section.get("exports", {})
         return _converter.structure(document, AgentState)
     except ValueError:
         raise
@@ -236,11 +245,12 @@ def serialize_state_file(state: AgentState) -> str:
         "commands": {
             identity: sorted(deployment.left)
             for identity, deployment in sorted(state.deliveries.items())
-            if not deployment.served
+            if not (deployment.served or is_export_key(identity))
         },
         "deliveries": {
             identity: attrs.asdict(deployment, filter=lambda field, _: field.name != "left")
             for identity, deployment in sorted(state.deliveries.items())
+            if not is_export_key(identity)
         },
         "handovers": {key: attrs.asdict(delivery) for key, delivery in sorted(state.handovers.items())},
         "configurations": {
@@ -251,6 +261,13 @@ def serialize_state_file(state: AgentState) -> str:
         "host": state.host,
         "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
     }
+    exports = {
+        key: {**attrs.asdict(deployment), "left": sorted(deployment.left)}
+        for key, deployment in sorted(state.deliveries.items())
+        if is_export_key(key)
+    }
+    if exports:
+        document["exports"] = exports
     if state.targets:
         document["targets"] = {name: _converter.unstructure(dict(targets)) for name, targets in state.targets.items()}
     if state.failed_requests:
@@ -259,112 +276,6 @@ def serialize_state_file(state: AgentState) -> str:
     with suppress(msgspec.DecodeError):  # msgspec rejects the surrogates of a file name that is not UTF-8
         text = msgspec.json.format(text, indent=2)
     return text + "\n"
-
-
-DEPLOYMENT_BACKOFF = Backoff(240.0, 86400.0)  # at the default interval, the first delay ends before the next run
-
-
-class PostDeployHook(enum.StrEnum):
-    """The kinds of command that run after a certificate's files have changed."""
-
-    OWN = "own"  # the certificate's `post_cmd_run`
-    COMMON = "common"  # the `post_cmd_run` in `common_command`
-
-
-@attrs.frozen(kw_only=True)
-class LocalDeploymentState:
-    """The progress of deploying one certificate's new files to the services on this host.
-
-    A deployment is due once files have changed, delivered once its commands have succeeded, and served while the
-    service presents the certificate. Otherwise it is retried: in every run if a command fails, and with backoff in all
-    other cases, since a command that succeeds without effect, or that stops the agent, may do harm each time. Times are
-    Unix seconds.
-    """
-
-    left: frozenset[PostDeployHook] = frozenset(PostDeployHook)  # commands that have not succeeded yet
-    tries: int = 0  # unsuccessful attempts
-    next_try: float = 0.0
-    why: str = ""  # why the last attempt was unsuccessful; if `next_try` is 0, a command has failed
-    served: bool = False  # at the last verification
-    blameless: bool = False  # the commands fail with the previous version, too
-
-    def with_attempt_started(self, unix_now: float) -> LocalDeploymentState:
-        """Return the state to store while a command runs, which remains if the agent is stopped meanwhile."""
-        reason = "the agent was stopped while post_cmd_run was running"
-        return attrs.evolve(
-            self, tries=self.tries + 1, next_try=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.tries), why=reason
-        )
-
-    def without(self, succeeded: frozenset[PostDeployHook], unix_now: float) -> LocalDeploymentState:
-        """Return the state after commands have succeeded. After the last, the service has until the next attempt."""
-        remaining = self.left - succeeded
-        return attrs.evolve(self if remaining else self.with_attempt_started(unix_now), left=remaining)
-
-    def may_hook_be_running(self, unix_now: float, timeout: float) -> bool:
-        """Return whether a started command may still be running, for example in another agent with this folder."""
-        started_at = self.next_try - DEPLOYMENT_BACKOFF.get_delay(self.tries - 1)
-        return bool(self.left and self.next_try) and should_wait_until(started_at + timeout, unix_now, timeout)
-
-    def is_in_backoff(self, unix_now: float) -> bool:
-        """Return whether the time of the next attempt has not come yet."""
-        return should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
-
-
-LocalDeployments = Mapping[str, LocalDeploymentState]  # by the identity of the certificate
-
-
-def select_due_deployments(deployments: LocalDeployments, unix_now: float, *, forced: bool = False) -> LocalDeployments:
-    """Return the deployments to attempt now; `forced` ignores the backoff.
-
-    A deployment whose commands all succeeded without effect starts again with the first command.
-    """
-    return {
-        identity: attrs.evolve(deployment, left=deployment.left or frozenset(PostDeployHook), next_try=0.0, why="")
-        for identity, deployment in deployments.items()
-        if not deployment.served and (forced or not deployment.is_in_backoff(unix_now))
-    }
-
-
-def group_deployments_by_command(
-    deployments: LocalDeployments, own_commands: Mapping[str, str], common_command: str
-) -> Mapping[str, Mapping[str, frozenset[PostDeployHook]]]:
-    """Return the commands to run, in order, each with the hooks that it fulfills for each certificate.
-
-    Identical commands run once. `own_commands` is keyed by identity. The common command comes last.
-    """
-    hooks_by_command: dict[str, dict[str, frozenset[PostDeployHook]]] = {}
-    for identity, deployment in deployments.items():
-        if PostDeployHook.OWN in deployment.left:
-            hooks_by_command.setdefault(own_commands.get(identity, ""), {})[identity] = frozenset({PostDeployHook.OWN})
-    common_hooks = hooks_by_command.pop(common_command, {})
-    for identity, deployment in deployments.items():
-        if PostDeployHook.COMMON in deployment.left:
-            common_hooks[identity] = common_hooks.get(identity, frozenset()) | {PostDeployHook.COMMON}
-    return {**hooks_by_command, common_command: common_hooks}
-
-
-def update_deployments_after_verification(
-    deployments: LocalDeployments, faults: Mapping[str, str], serving_other_certificate: Collection[str]
-) -> Mapping[str, LocalDeploymentState | None]:
-    """Return the deployments that verification has changed; None ends a deployment that can't be verified.
-
-    `faults` has, by identity, the problem with the certificate that a service presents; empty: no problem.
-    `serving_other_certificate` has the identities whose service presents a different certificate.
-    """
-    changed: dict[str, LocalDeploymentState | None] = {}
-    for identity, deployment in deployments.items():
-        fault = faults.get(identity, "")
-        # A command that stops the agent every time is never recorded as successful.
-        command_stops_agent = deployment.next_try and deployment.tries > 1 and identity in faults and not fault
-        if deployment.left and not command_stops_agent:
-            continue
-        if not fault:
-            served = attrs.evolve(deployment, left=frozenset(), served=True, why="")
-            changed[identity] = served if identity in faults else None
-        elif identity in serving_other_certificate or not deployment.served:
-            # A service that served the certificate before may just be stopped.
-            changed[identity] = attrs.evolve(deployment, served=False, why=fault)
-    return changed
 
 
 _ROLLOUT_HOLD_SECONDS = 86400.0  # time for an administrator to investigate the first failure

@@ -23,7 +23,8 @@ from acme_manager.agent.planning.diff import (
     find_differing_fields,
 )
 from acme_manager.agent.planning.model import PlannedStep
-from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState
+from acme_manager.agent.state.local_deployments import LocalDeploymentState
+from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.steps.model import PlannedStepFailed, require_configured_certificate
 from acme_manager.agent.trust.expired_offers import describe_expired_offer
 from acme_manager.common.errors import AcmeManagerError

@@ -24,7 +24,8 @@ from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import read_text_or_empty
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.state.model import AgentState, LocalDeploymentState
+from acme_manager.agent.state.local_deployments import LocalDeploymentState
+from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.trust.crl_selection import CrlSelector
 from acme_manager.agent.trust.root_selection import select_roots
 from acme_manager.common.net.system_roots import read_system_roots

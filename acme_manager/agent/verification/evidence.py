@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
+from acme_manager.agent.state.local_deployments import START_GRACE_SECONDS
 from acme_manager.agent.verification.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
@@ -19,7 +20,6 @@ from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.times import SECONDS_PER_DAY
 
-_RESTART_GRACE_SECONDS = 600.0  # for a service to answer again, for example after a reboot
 _CLOSED_PORT_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
 
 
@@ -36,12 +36,12 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def is_restarting(self, unix_now: float) -> bool:
         """Return True if the port has stopped answering only a moment ago."""
-        return bool(self.silent_since) and abs(unix_now - self.silent_since) < _RESTART_GRACE_SECONDS
+        return bool(self.silent_since) and abs(unix_now - self.silent_since) < START_GRACE_SECONDS
 
     @property
     def restart_deadline(self) -> float:
         """The Unix time at which a port without an answer no longer counts as restarting."""
-        return self.silent_since + _RESTART_GRACE_SECONDS
+        return self.silent_since + START_GRACE_SECONDS
 
     def is_closed_web_port(self, unix_now: float) -> bool:
         """Return True if a web server has closed this port for longer than a restart takes."""
@@ -56,6 +56,25 @@ class PortSurvey(msgspec.Struct, frozen=True, kw_only=True):
     listening: Collection[str]
 
 
+class ServiceEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The last result for one service."""
+
+    status: str  # a `ServiceStatus`
+    detail: str = ""
+    boot_id: str = ""
+    start_deadline: float | None = None  # Unix time from which the current silence is an outage; None: not silent
+
+
+class RequiredHandshake(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A handshake that worked before the certificate's key type changed."""
+
+    address: str  # as in `check`
+    name: str
+    version: str  # such as `TLS 1.2`
+    proxy_protocol: bool = False
+    is_refused: bool = False
+
+
 class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The stored knowledge about one certificate on this host."""
 
@@ -65,6 +84,10 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
     check_lacks_chain: bool = False  # an address in `check` has sent a chain that clients reject
     left_out_names: frozenset[str] = frozenset()  # which the install command has left for the user to configure
     misrouted_names: frozenset[str] = frozenset()  # left-out names that got the certificate from another site even then
+    services: dict[str, ServiceEvidence] = {}  # by `LocalService.key`
+    other_endpoints: frozenset[str] = frozenset()  # those of `ports` that don't belong to the entry's own service
+    key_type: str = ""  # of the last verified version
+    handshakes: tuple[RequiredHandshake, ...] = ()  # which have yet to succeed with that key type
 
     def with_check_results(self, results: Mapping[str, TlsProbeResult]) -> CertificateEvidence:
         """Return the evidence after a `check`. A wrong certificate at an address counts until the check succeeds."""

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.common.tls_probe.advice import describe_check_failure
-from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, is_ip_address
+from acme_manager.common.tls_probe.handshake import ATTEMPT_TIMEOUT_SECONDS, is_ip_address, is_unanswered_probe
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.sampling import Answer, sample_address
@@ -62,6 +62,7 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
     ok: bool  # the expected certificate is served
     unverified: bool = False
+    silent: bool = False  # a failure without any answer, as from a service that is stopped or starting
     foreign: bool = False  # clients reject the served certificate, whatever its dates are
     status: ServedNameStatus | None = None  # None: no certificate was seen
     message: str = ""
@@ -329,7 +330,9 @@ async def _verify_names_on_server(
             place = f"{check}, site {name}" if is_site else str(check)
             message = f"{place}: {describe_check_failure(check, error)}"
             fault = ServiceFault(code=ServiceFaultCode.OTHER, service=check.host, ports=(check.port,), message=message)
-            failures.append(TlsProbeResult(ok=False, message=message, faults=(fault,)))
+            failures.append(
+                TlsProbeResult(ok=False, silent=is_unanswered_probe(error), message=message, faults=(fault,))
+            )
             if name == expectation.required_name or is_site or not isinstance(error, TlsHandshakeRefused):
                 return failures[-1]
             continue

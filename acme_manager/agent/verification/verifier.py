@@ -14,7 +14,6 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from itertools import chain
-from shlex import quote
 
 import msgspec
 import structlog
@@ -22,6 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.hooks.command import HookCommand, run_hook_command
 from acme_manager.agent.monitoring.metrics import AgentMetrics
@@ -32,6 +32,7 @@ from acme_manager.agent.verification.advice import (
     combine_observations_into_result,
     get_reload_instruction,
 )
+from acme_manager.agent.verification.boot import Boot, read_current_boot
 from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_left_out_gaps, select_unserved_names
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
 from acme_manager.agent.verification.evidence_store import EvidenceStore
@@ -46,25 +47,29 @@ from acme_manager.agent.verification.probe import (
     select_worst_probe_result,
     verify_served_certificate,
 )
+from acme_manager.agent.verification.results import DeploymentVerificationResult, HookActivity, ServiceVerification
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
+from acme_manager.agent.verification.service_results import CertificateProbes
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites
+from acme_manager.agent.verification.tls_versions import (
+    describe_refused_handshakes,
+    find_working_handshakes,
+    repeat_required_handshakes,
+)
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
+from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
-from acme_manager.domain.hosts.facts import ServiceFault
-from acme_manager.domain.hosts.verification import ServedNameStatus
-from acme_manager.domain.times import format_utc_time
 
 _log = structlog.get_logger(__name__)
 
 CHECK_TIMEOUT_SECONDS = 180.0  # for one certificate; mail servers may delay their greeting by a minute
 _HOST_TIMEOUT_SECONDS = 60.0  # for all services of this host
+_TLS_VERSIONS_TIMEOUT_SECONDS = 30.0
 _FILES_TIMEOUT_SECONDS = 10.0
 _CHANGE_POLL_INTERVAL_SECONDS = 60.0
 _MAX_CONCURRENT_CHECKS = 8
-_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 _MOVED_SITE_ADVICE = (
     "No HTTPS site has this address: if the site has moved, update `check` in the agent's configuration"
 )
@@ -73,56 +78,21 @@ ObservationsByIdentity = Mapping[str, Sequence[ServedCertificateObservation]]
 _Evidence = defaultdict[str, CertificateEvidence]  # by identity; each step of a verification updates it
 
 
-class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of one verification, by identity. A certificate that no service serves has no result."""
+class _Findings(msgspec.Struct, kw_only=True):
+    """The inputs of one verification, and what its steps have found so far. Mappings are by identity."""
 
-    checked: Mapping[str, TlsProbeResult]  # at the servers in `check`
-    on_host: Mapping[str, TlsProbeResult]  # at the services that the agent found itself
-    skipped: Mapping[str, Sequence[str]] = {}  # the gaps of the certificates without a result in `on_host`
-    addresses: Mapping[str, Sequence[str]] = {}  # where the agent has found each certificate, as `host:port`
-    hook_retries: Mapping[str, str] = {}  # why and when `post_cmd_run` is repeated; replaces a failure's message
-    not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
-    not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
-    install_only: frozenset[str] = frozenset()  # certificates that this host can't renew
-    discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
-
-    @property
-    def results(self) -> dict[str, TlsProbeResult]:
-        """The worst result for each certificate."""
-        results = dict(self.checked)
-        for identity, result in self.on_host.items():
-            checked = results.get(identity, result)
-            # Of equally bad results, the first is chosen. Only the host's result names the misconfigured service.
-            is_misconfigured = result.status is ServedNameStatus.FOREIGN or result.lacks_chain
-            has_same_fault = result.is_failure and result.serial and result.serial == checked.serial
-            if has_same_fault and checked is not result and not is_misconfigured:
-                checked = replace(checked, message=f"{checked.message}; {result.message}")
-            worst = select_worst_probe_result([result, checked] if is_misconfigured else [checked, result])
-            faults = tuple(fault for fault in worst.faults if not _repeats_local_fault(fault, result.faults))
-            results[identity] = replace(worst, faults=faults)
-        for identity in self.skipped.keys() & results.keys():
-            results[identity] = replace(results[identity], notes=(*results[identity].notes, *self.skipped[identity]))
-        for identity in self.hook_retries.keys() & results.keys():
-            if results[identity].is_failure:
-                results[identity] = replace(results[identity], message=self.hook_retries[identity])
-        return results
-
-    @property
-    def problems(self) -> dict[str, str]:
-        """The reason why clients don't get a good certificate, by identity. Unverified certificates are left out."""
-        problems = {}
-        for identity, result in self.results.items():
-            if result.is_failure:
-                problems[identity] = result.message
-            elif result.status is ServedNameStatus.EXPIRED and result.not_after:
-                if identity in self.install_only:
-                    advice = "Renew the certificate, or import its next version, on its page in the web UI"
-                else:
-                    advice = f"Renew it: acme-manager-client renew {quote(identity)}"
-                problems[identity] = (
-                    f"the installed certificate is in use, but expired on {format_utc_time(result.not_after)}. {advice}"
-                )
-        return problems
+    common: CommonSection
+    services: Mapping[str, Sequence[LocalService]]
+    activity: HookActivity
+    now: datetime
+    evidence: _Evidence
+    boot: Boot = Boot()
+    leaves: Mapping[str, LeafCertificate] = {}
+    checks: dict[str, Mapping[str, TlsProbeResult]] = {}  # then by address
+    observations: ObservationsByIdentity = {}
+    on_host: dict[str, TlsProbeResult] = {}
+    skipped: dict[str, list[str]] = {}
+    not_revocable: set[str] = set()
 
 
 class DeploymentVerifier:
@@ -141,6 +111,7 @@ class DeploymentVerifier:
         self._is_watching = False  # no change of a web server was noticed since the last verification
         self._closed_web_ports: set[str] = set()  # as `TcpListener.endpoint`
         self._restart_deadline = math.inf  # on Trio's clock: when the next web port has been silent for too long
+        self._has_starting_service = False
         self._wake: Callable[[], None] = lambda: None
 
     async def monitor_file_reads(self, wake: Callable[[], None]) -> None:
@@ -150,11 +121,15 @@ class DeploymentVerifier:
             await self._access_monitor.run()
 
     async def monitor_web_servers(self, wake: Callable[[], None]) -> None:
-        """Until cancelled, `wake` the agent when a web server starts, stops, stays down, reloads or is reconfigured."""
+        """Until cancelled, `wake` the agent when a web server starts, stops, stays down, reloads or is reconfigured.
+
+        While any service is starting, each poll wakes the agent.
+        """
         while True:
             await trio.sleep(_CHANGE_POLL_INTERVAL_SECONDS)
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _HOST_TIMEOUT_SECONDS):
-                if self._is_watching and await self._is_verification_outdated():
+                if self._has_starting_service or (self._is_watching and await self._is_verification_outdated()):
+                    self._has_starting_service = False
                     self._is_watching = False
                     wake()
 
@@ -183,20 +158,35 @@ class DeploymentVerifier:
             self._just_read.add(identity)
             self._wake()
 
+    async def record_tls_versions(self, config: AgentConfig, identities: Collection[str]) -> None:
+        """Record which TLS versions work, if services are about to load a certificate with a new key type."""
+        common = config.common
+        checks = {certificate.identity: certificate.check_addresses for certificate in config.certificates}
+        identities = [identity for identity in identities if common.verify or checks.get(identity)]
+        if not identities:
+            return
+        with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _TLS_VERSIONS_TIMEOUT_SECONDS):
+            stored = await self._load_evidence(common)
+            for identity, leaf in (await self._read_installed_leaves(common, stored.keys() & identities)).items():
+                known = stored[identity]
+                if known.key_type not in {"", leaf.key_type}:
+                    sites = await self.prober.find_sites()
+                    handshakes = await find_working_handshakes(known, checks.get(identity, ()), leaf, sites)
+                    known = replace(known, key_type=leaf.key_type, handshakes=handshakes)
+                    await self._save_evidence(common, stored, {identity: known})
+
     async def verify_deployments(
         self,
         config: AgentConfig,
         identities: Collection[str],
         now: datetime,
+        activity: HookActivity,
         *,
-        changed: Collection[str] = (),
-        failed_reloads: Collection[str] = (),
         read_only: bool = True,
     ) -> DeploymentVerificationResult:
         """Verify the certificates with these identities, and update the metrics. Never raises.
 
-        Services get a moment to serve certificates that have just `changed`. With `read_only`, no service is reloaded,
-        and nothing is stored. `failed_reloads` has the identities whose `post_cmd_run` has failed.
+        With `read_only`, no service is reloaded, and nothing is stored.
         """
         common = config.common
         with_check = [
@@ -205,82 +195,90 @@ class DeploymentVerifier:
         if not (with_check or common.verify or common.discover):
             self._metrics.served.remove_stale_series()
             return DeploymentVerificationResult(checked={}, on_host={}, not_revocable=frozenset())
-        leaves: Mapping[str, LeafCertificate] = {}
+        services = defaultdict(list)
+        for service in list_local_services(config):
+            services[service.identity].append(service)
+        evidence: _Evidence = defaultdict(CertificateEvidence)
+        findings = _Findings(common=common, services=services, activity=activity, now=now, evidence=evidence)
         stored: Mapping[str, CertificateEvidence] = {}
         sites = HostSites()
         task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
         with isolate_optional_task(task, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
             stored = await self._load_evidence(common)
-            leaves = await self._read_installed_leaves(common, identities)
+            evidence.update(stored)
+            findings.leaves = await self._read_installed_leaves(common, identities)
             if with_check:
+                findings.boot = await trio.to_thread.run_sync(read_current_boot)
                 sites = await self.prober.find_sites()
-        evidence: _Evidence = defaultdict(CertificateEvidence, stored)
-        run_check = partial(
-            self._probe_configured_servers,
-            common=common,
-            sites=sites,
-            neighbors=leaves.values(),
-            changed=changed,
-            now=now,
-            evidence=evidence,
-        )
-        results = await map_concurrently(run_check, with_check, max_concurrency=_MAX_CONCURRENT_CHECKS)
-        checked = {
-            certificate.identity: result for certificate, result in zip(with_check, results, strict=True) if result
-        }
-        not_revocable = {identity for identity, result in checked.items() if not result.ok}
-        on_host: Mapping[str, TlsProbeResult] = {}
-        skipped: Mapping[str, Sequence[str]] = {}
+        run_check = partial(self._probe_configured_servers, findings, sites)
+        await map_concurrently(run_check, with_check, max_concurrency=_MAX_CONCURRENT_CHECKS)
         files_read = False
         if not common.discover:
             self._unmanaged = {}
         elif not outcome.failure:
             files_read = await self._discover_unmanaged_certificate_files(common)
         if common.verify and not outcome.failure:
-            reload = not read_only and common.reload and common.cmd_enabled
             # Each step has its own timeout, so that a reload command is never interrupted early.
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
-                installed = InstalledCertificateIndex(
-                    leaves, self._unmanaged, now, folder=common.certificate_dir, evidence=stored
-                )
-                observations = await self._observe_local_services(common, installed, changed, reload=reload)
-                on_host = await self._conclude_from_observations(leaves, observations, evidence, now, failed_reloads)
-                skipped = {
-                    identity: [gap.message for gap in gaps]
-                    for identity, gaps in self.prober.gaps.items()
-                    if identity not in on_host
-                }
-                self._watch_web_ports([evidence[identity] for identity in leaves], now.timestamp())
-                not_revocable |= self.prober.outdated_identities
-                not_revocable |= {identity for identity, result in on_host.items() if result.unverified}
-                not_revocable |= {
-                    identity for identity in identities if evidence[identity].find_unconfirmed_ports(now.timestamp())
-                }
+                await self._verify_host(findings, stored, reload=not read_only and common.reload and common.cmd_enabled)
         elif common.discover and not outcome.failure:
             with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, _HOST_TIMEOUT_SECONDS) as outcome:
-                await self.prober.probe_services(InstalledCertificateIndex(leaves, self._unmanaged, now))
+                await self.prober.probe_services(InstalledCertificateIndex(findings.leaves, self._unmanaged, now))
         if common.verify and outcome.failure:
-            on_host = {
+            findings.observations = {}
+            findings.on_host = {
                 identity: evidence[identity].host_failure or make_unverified_result(outcome.failure)
                 for identity in identities
             }
-            not_revocable |= set(identities)
+            findings.not_revocable.update(identities)
+        await self._verify_tls_versions(findings)
+        verification = await _combine_findings(findings, config, identities)
         if not read_only:
             await self._save_evidence(common, stored, evidence)
-        for_clients = {identity for identity, leaf in leaves.items() if leaf.client_only}
-        seen = {identity for identity, result in (*checked.items(), *on_host.items()) if result.ok}
-        verification = DeploymentVerificationResult(
-            checked=checked,
-            on_host=on_host,
-            skipped=skipped,
-            addresses={identity: evidence[identity].list_addresses() for identity in identities if common.verify},
-            not_revocable=frozenset(not_revocable),
-            not_seen=frozenset(identities if common.verify else ()) - for_clients - seen,
-            install_only=frozenset(filter(config.only_installs, (*checked, *on_host))),
-            discovery_complete=files_read and not outcome.failure,
-        )
+        self._has_starting_service = any(service.is_starting for service in verification.services.values())
         self._update_metrics(config, verification)
-        return verification
+        return replace(verification, discovery_complete=files_read and not outcome.failure)
+
+    async def _verify_host(
+        self, findings: _Findings, stored: Mapping[str, CertificateEvidence], *, reload: bool
+    ) -> None:
+        """Probe the ports that the agent finds on this host, and add the results to the `findings`."""
+        now = findings.now
+        leaves = findings.leaves
+        evidence = findings.evidence
+        activity = findings.activity
+        installed = InstalledCertificateIndex(
+            leaves, self._unmanaged, now, folder=findings.common.certificate_dir, evidence=stored
+        )
+        identity_by_key = {service.key: service.identity for service in chain.from_iterable(findings.services.values())}
+        changed = {identity_by_key.get(key, key) for key in activity.changed}
+        findings.observations = await self._observe_local_services(findings.common, installed, changed, reload=reload)
+        findings.on_host.update(
+            await self._conclude_from_observations(
+                leaves, findings.observations, evidence, now, activity.failed_identities
+            )
+        )
+        findings.skipped = {
+            identity: [gap.message for gap in gaps]
+            for identity, gaps in self.prober.gaps.items()
+            if identity not in findings.on_host
+        }
+        self._watch_web_ports([evidence[identity] for identity in leaves], now.timestamp())
+        findings.not_revocable.update(
+            self.prober.outdated_identities,
+            (identity for identity, result in findings.on_host.items() if result.unverified),
+            (identity for identity, known in evidence.items() if known.find_unconfirmed_ports(now.timestamp())),
+        )
+
+    async def _verify_tls_versions(self, findings: _Findings) -> None:
+        """Repeat the handshakes that worked with an earlier key type, and record the current key types."""
+        for identity, leaf in findings.leaves.items():
+            known = findings.evidence[identity]
+            checks = list(findings.checks.get(identity, ()))
+            if known.handshakes:
+                with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, _TLS_VERSIONS_TIMEOUT_SECONDS):
+                    known = replace(known, handshakes=await repeat_required_handshakes(known, checks, leaf))
+            findings.evidence[identity] = replace(known, key_type=leaf.key_type if known.ports or checks else "")
 
     async def find_reasons_to_keep_certificates(
         self, config: AgentConfig, identities: Collection[str], now: datetime
@@ -322,7 +320,10 @@ class DeploymentVerifier:
         return await run_folder_io_in_thread(EvidenceStore, self._evidence_store.load, common, timeout=math.inf)
 
     async def _save_evidence(
-        self, common: CommonSection, stored: Mapping[str, CertificateEvidence], evidence: _Evidence
+        self,
+        common: CommonSection,
+        stored: Mapping[str, CertificateEvidence],
+        evidence: Mapping[str, CertificateEvidence],
     ) -> None:
         changes = {
             identity: known for identity, known in evidence.items() if known != stored.get(identity, NO_EVIDENCE)
@@ -339,21 +340,22 @@ class DeploymentVerifier:
             )
 
     async def _probe_configured_servers(
-        self,
-        certificate: ConfiguredCertificate,
-        *,
-        common: CommonSection,
-        sites: HostSites,
-        neighbors: Collection[LeafCertificate],
-        changed: Collection[str],
-        now: datetime,
-        evidence: _Evidence,
-    ) -> TlsProbeResult | None:
-        """Probe the servers in a certificate's `check`. Return None if the certificate is not installed."""
+        self, findings: _Findings, sites: HostSites, certificate: ConfiguredCertificate
+    ) -> None:
+        """Probe the checks of an installed certificate's services, and add the results to the `findings`."""
+        common = findings.common
+        activity = findings.activity
         addresses = certificate.check_addresses
-        known = evidence[certificate.identity]
+        known = findings.evidence[certificate.identity]
+        wait_seconds_by_address = {
+            address: activity.wait_seconds.get(service.key, RELOAD_WAIT_SECONDS)
+            for service in findings.services[certificate.identity]
+            if service.key in activity.changed or service.key in activity.wait_seconds
+            for address in service.checks
+        }
         results: list[TlsProbeResult] = []
-        with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+        timeout = CHECK_TIMEOUT_SECONDS + sum(activity.wait_seconds.values())
+        with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, timeout) as outcome:
             try:
                 expected = await run_folder_io_in_thread(
                     DeploymentVerifier,
@@ -363,20 +365,23 @@ class DeploymentVerifier:
                     timeout=math.inf,
                 )
             except FileNotFoundError:
-                return None
-            retry_timeout = RELOAD_WAIT_SECONDS if certificate.identity in changed else 0.0
-            verify = partial(
-                verify_served_certificate,
-                expected=expected,
-                name=certificate.domain,
-                retry_timeout=retry_timeout,
-                neighbors=neighbors,
-                trust=await load_trust_store(common.certificate_dir),
-                confirm=certificate.identity in changed or bool(known.check_failures) or known.check_lacks_chain,
-                now=now,
-            )
+                return
+            trust = await load_trust_store(common.certificate_dir)
 
-            async def verify_target(target: ProbeTarget) -> TlsProbeResult:
+            async def verify_address(address: str) -> TlsProbeResult:
+                verify = partial(
+                    verify_served_certificate,
+                    expected=expected,
+                    name=certificate.domain,
+                    retry_timeout=wait_seconds_by_address.get(address, 0.0),
+                    neighbors=findings.leaves.values(),
+                    trust=trust,
+                    confirm=address in wait_seconds_by_address
+                    or address in known.check_failures
+                    or known.check_lacks_chain,
+                    now=findings.now,
+                )
+                target = parse_probe_target(address)
                 local_sites = sites.get_sites_at(target)
                 target = replace(target, proxy_protocol=local_sites.proxy_protocol)
                 site_names = local_sites.names
@@ -391,22 +396,12 @@ class DeploymentVerifier:
                     return replace(result, notes=())
                 return result
 
-            results = await map_concurrently(verify_target, [parse_probe_target(address) for address in addresses])
+            results = await map_concurrently(verify_address, addresses)
         if outcome.failure:
             results = [make_unverified_result(outcome.failure)] * len(addresses)
-        known = known.with_check_results(dict(zip(addresses, results, strict=True)))
-        evidence[certificate.identity] = known
-        result = select_worst_probe_result([*results, *known.check_failures.values()])
-        if not result.ok:
-            event = "certificate is not served" if result.is_failure else "certificate is not verified"
-            _log.warning(
-                event,
-                certificate=certificate.identity,
-                check=" ".join(addresses),
-                err=result.message,
-                alerted_as="not_served",
-            )
-        return result
+        results_by_address = dict(zip(addresses, results, strict=True))
+        findings.checks[certificate.identity] = results_by_address
+        findings.evidence[certificate.identity] = known.with_check_results(results_by_address)
 
     async def _read_installed_leaves(
         self, common: CommonSection, identities: Collection[str]
@@ -548,13 +543,61 @@ class DeploymentVerifier:
         self._metrics.served.remove_stale_series()
 
 
-def _repeats_local_fault(fault: ServiceFault, local_faults: Sequence[ServiceFault]) -> bool:
-    """Return True if a `check` of this host has found a fault for which the service is known too."""
-    if fault.service not in _LOOPBACK_HOSTS or fault in local_faults:
-        return False
-    return any(
-        fault.code == local.code and set(fault.ports) <= set(local.ports) and set(fault.sites) <= set(local.sites)
-        for local in local_faults
+async def _combine_findings(
+    findings: _Findings, config: AgentConfig, identities: Collection[str]
+) -> DeploymentVerificationResult:
+    """Evaluate each service, and combine the results for each certificate."""
+    evidence = findings.evidence
+    services: dict[str, ServiceVerification] = {}
+    checked = {}
+    for identity in dict.fromkeys([*findings.checks, *identities]):
+        probes = CertificateProbes(
+            services=findings.services.get(identity, ()),
+            identity=identity,
+            leaf=findings.leaves.get(identity),
+            known=evidence[identity],
+            checks=findings.checks.get(identity, {}),
+            on_host=findings.on_host.get(identity),
+            observations=findings.observations.get(identity, ()),
+            activity=findings.activity,
+            boot=findings.boot,
+            now=findings.now,
+        )
+        evaluated, evidence[identity] = await probes.evaluate_services()
+        services.update(evaluated)
+        for service in evaluated.values():
+            if service.is_starting:
+                findings.not_revocable.add(identity)
+                findings.skipped.setdefault(identity, []).append(
+                    f"{service.name} may still be starting: {service.detail}"
+                )
+        results = [service.checked for service in evaluated.values() if service.checked]
+        results += describe_refused_handshakes(evidence[identity]).values()
+        if results:
+            result = select_worst_probe_result(results)
+            checked[identity] = result
+            if not result.ok:
+                findings.not_revocable.add(identity)
+                event = "certificate is not served" if result.is_failure else "certificate is not verified"
+                _log.warning(
+                    event,
+                    certificate=identity,
+                    check=" ".join(probes.checks),
+                    err=result.message,
+                    alerted_as="not_served",
+                )
+    verified = identities if config.common.verify else ()
+    for_clients = {identity for identity, leaf in findings.leaves.items() if leaf.client_only}
+    seen = {identity for identity, result in (*checked.items(), *findings.on_host.items()) if result.ok}
+    return DeploymentVerificationResult(
+        checked=checked,
+        on_host=findings.on_host,
+        services=services,
+        skipped=findings.skipped,
+        addresses={identity: evidence[identity].list_addresses() for identity in verified},
+        not_revocable=frozenset(findings.not_revocable),
+        not_seen=frozenset(verified) - for_clients - seen,
+        install_only=frozenset(filter(config.only_installs, (*checked, *findings.on_host))),
     )
 
 

@@ -14,29 +14,22 @@ import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CertificateExport
-from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.files.export_folder import (
     list_export_file_names,
-    record_export_reload,
     require_usable_export_folder,
-    write_export,
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
-from acme_manager.agent.hooks.command import HookCommand, run_hook_command
+from acme_manager.agent.phases.deployment import ServiceOutcome
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in
 from acme_manager.agent.setup.targets.local_questions import PASSWORD_QUESTION, ask_for_export
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.agent.trust.trust_store import load_trust_store
-from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult, verify_served_certificate
+from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.config.yaml_text import append_yaml_block_item, remove_yaml_list_item
 from acme_manager.common.errors import Conflict, InvalidRequest
-from acme_manager.common.tls_probe.target import parse_probe_target
-from acme_manager.common.util.clock import SystemClock
-from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
 from acme_manager.domain.targets.model import fill_template
 
@@ -67,34 +60,19 @@ class LocalTargetPlan:
         """Export the files, reload the service, and verify what the service serves."""
         export = self.export
         host = self.request.host
-        identity = self.request.entry.identity
-        config = host.places.load_config(pull_only=True)
-        parts = CertificateFiles(common=config.common, identity=identity).read_installed()
-        write_export(export, parts, self._domain, SystemClock().now())
         if self.drop_in:
             allow_writing(self.drop_in, export.folder)
         interruption.check()
-        hook_error = ""
-        if export.post_cmd_run:
-            hook = HookCommand(text=export.post_cmd_run, timeout=config.common.post_cmd_timeout)
-            hook_error = trio.run(run_hook_command, hook, [identity], os.environ)
-        record_export_reload(export, succeeded=not hook_error)
-        self._save_export()  # only now, or a running agent would reload the service at the same time
-        if hook_error:
-            result = TargetResult(lines=[f"  The reload command failed: {hook_error}"], is_complete=False)
-        else:
-            result = trio.run(self._verify, parts.fullchain)
-        problems = host.run_agent_once().problems  # also reports the result to the server
+        self._save_export()
+        run = trio.run(host.create_agent_runner().deploy_service, str(export.folder), self._wait_seconds)
+        result = _describe_outcome(run.services[str(export.folder)])
+        problems = run.problems
         lines = [f"  Its files are in {export.folder}.", *result.lines]
         if not result.is_complete:
             lines.append("Configure the service to use these files, or check the service's log.")
         elif problems:
             lines += ["\nThe agent also reported these problems on this host:", *problems]
         return attrs.evolve(result, lines=lines)
-
-    @property
-    def _domain(self) -> str:
-        return str(self.request.enrollment.entry["domain"])
 
     @property
     def _wait_seconds(self) -> float:
@@ -105,23 +83,6 @@ class LocalTargetPlan:
         if self.export.format_password not in {"", DEFAULT_JKS_PASSWORD}:
             path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
         write_config_file_atomically(path, _render_config(self.request, self.export).encode())
-
-    async def _verify(self, fullchain: str) -> TargetResult:
-        addresses = self.export.check.split()
-        if not addresses:
-            return TargetResult(lines=["  No service was verified, because -check has no address."], is_complete=True)
-        trust = await load_trust_store(self.request.host.places.get_certificate_dir())
-
-        async def probe(address: str) -> TlsProbeResult:
-            return await verify_served_certificate(
-                parse_probe_target(address), fullchain, name=self._domain, retry_timeout=self._wait_seconds, trust=trust
-            )
-
-        results = await map_concurrently(probe, addresses)
-        return TargetResult(
-            lines=list(map(_describe_probe, addresses, results)),
-            is_complete=all(result.ok and not result.lacks_chain for result in results),
-        )
 
     def _describe_changes(self) -> Iterator[str]:
         export = self.export
@@ -220,6 +181,17 @@ def _render_config(request: TargetRequest, export: CertificateExport) -> str:
     except InvalidRequest as error:
         raise Conflict(f"'{error.where}' in {places.config} {error}") from None
     return text
+
+
+def _describe_outcome(outcome: ServiceOutcome) -> TargetResult:
+    if outcome.error:
+        return TargetResult(lines=[f"  The deployment failed: {outcome.error}"], is_complete=False)
+    if not outcome.checks:
+        return TargetResult(lines=["  No service was verified, because -check has no address."], is_complete=True)
+    return TargetResult(
+        lines=[_describe_probe(address, result) for address, result in outcome.checks.items()],
+        is_complete=all(result.ok and not result.lacks_chain for result in outcome.checks.values()),
+    )
 
 
 def _describe_probe(address: str, result: TlsProbeResult) -> str:

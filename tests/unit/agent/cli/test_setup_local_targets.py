@@ -14,12 +14,16 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent.cli.setup_dialogue import confirm
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.targets import local, local_questions
+from acme_manager.agent.setup.targets import local_questions
+from acme_manager.agent.verification import verifier
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.cli import prompts
 from acme_manager.common.errors import ConfigInvalid
+from acme_manager.domain.access.token import encode_bearer_token
 from tests.support.program import PATH, find_program
 from tests.support.tls import authority
 
@@ -28,7 +32,9 @@ Setup = Callable[..., tuple[object, str]]
 
 @pytest.fixture(name="setup")
 def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Setup:
-    enrollment = HostEnrollment("alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": "www"}, "token")
+    enrollment = HostEnrollment(
+        "alice", ["a.test"], {"issuer": "le", "domain": "a.test", "name": "www"}, encode_bearer_token("id", "secret")
+    )
     leaf = authority().issue_cert("a.test")
 
     def install_files(host: HostEnroller, *_: object) -> AgentRunResult:
@@ -44,7 +50,8 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda *_: enrollment)
     monkeypatch.setattr(HostEnroller, "run_agent_once", install_files)
     monkeypatch.setattr(local_questions, "read_unit_properties", lambda *_: {"LoadState": "loaded"})
-    monkeypatch.setattr(local, "verify_served_certificate", AsyncMock(return_value=TlsProbeResult(ok=False)))
+    monkeypatch.setattr(ServerListCache, "fetch_list", AsyncMock(side_effect=ServerUnavailable("no server")))
+    monkeypatch.setattr(verifier, "verify_served_certificate", AsyncMock(return_value=TlsProbeResult(ok=False)))
 
     def setup(*flags: str) -> tuple[object, str]:
         first_flags = (

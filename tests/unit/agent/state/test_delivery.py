@@ -7,16 +7,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.agent.state.model import (
-    UNVERIFIED_DELIVERY_MESSAGE,
-    DeliveryFailureCause,
-    DeliveryStage,
-    DestinationDeliveryState,
+from acme_manager.agent.state.local_deployments import (
     LocalDeploymentState,
     PostDeployHook,
     group_deployments_by_command,
     select_due_deployments,
     update_deployments_after_verification,
+)
+from acme_manager.agent.state.model import (
+    UNVERIFIED_DELIVERY_MESSAGE,
+    DeliveryFailureCause,
+    DeliveryStage,
+    DestinationDeliveryState,
 )
 from acme_manager.domain.certificates.version import CertificateVersion
 

@@ -7,13 +7,12 @@ import json
 import attrs
 import pytest
 
+from acme_manager.agent.state.local_deployments import LocalDeploymentState, PostDeployHook
 from acme_manager.agent.state.model import (
     AgentState,
     CertificateStateEntry,
     ConfigListing,
     DestinationDeliveryState,
-    LocalDeploymentState,
-    PostDeployHook,
     destination_delivery_key,
     parse_state_file,
     serialize_state_file,

@@ -15,7 +15,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.state.model import CertificateStateEntry, LocalDeploymentState, parse_state_file
+from acme_manager.agent.state.local_deployments import LocalDeploymentState
+from acme_manager.agent.state.model import CertificateStateEntry, parse_state_file
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS

@@ -18,9 +18,9 @@ from acme_manager.agent.verification.evidence import CertificateEvidence, KnownP
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites, PortSites
-from acme_manager.agent.verification.verifier import DeploymentVerificationResult
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable

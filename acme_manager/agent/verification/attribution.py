@@ -1,0 +1,51 @@
+"""Decides to which of a certificate's services a discovered port belongs. Does no I/O.
+
+A wrong guess would restart a healthy service. So an ambiguous port counts for the certificate, but for no service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.domain.dane import parse_check_ports
+
+
+def assign_listeners(
+    services: Sequence[LocalService], listeners: Collection[TcpListener], other_endpoints: Collection[str]
+) -> Mapping[str, Collection[TcpListener]]:
+    """Return the listeners by service key. `services` has a certificate's entry, followed by its exports.
+
+    An export has the listeners with its name. The entry also has those that no export can account for, except at the
+    `other_endpoints`, where the service of a removed export may still run.
+    """
+    entry, *exports = services
+    assigned = {service.key: _select_by_name(service, listeners) for service in services}
+    remaining = {listener for listener in listeners if listener.endpoint not in other_endpoints}
+    for export in exports:
+        if not (export.checks or assigned[export.key]):
+            remaining.clear()
+        programs = {(listener.service, listener.program) for listener in _select_by_port(export, listeners)}
+        remaining = {
+            listener
+            for listener in remaining - assigned[export.key]
+            # A container's own ports differ from the published ports in `check`.
+            if (listener.service, listener.program) not in programs and not listener.service.container
+        }
+    assigned[entry.key] |= remaining | _select_by_port(entry, listeners)
+    return assigned
+
+
+def _select_by_name(service: LocalService, listeners: Collection[TcpListener]) -> set[TcpListener]:
+    name = service.name.removesuffix(f"@{service.identity}").removesuffix(".service")
+    return {
+        listener
+        for listener in listeners
+        if not listener.service.container and name in {listener.service.unit, listener.program}
+    }
+
+
+def _select_by_port(service: LocalService, listeners: Collection[TcpListener]) -> set[TcpListener]:
+    ports = parse_check_ports(service.settings.check)
+    return {listener for listener in listeners if listener.network is None and listener.port in ports}
