@@ -128,8 +128,9 @@ class TokenParams:
     - `renewable_for`: the period during which the token can renew itself, each time for `duration` (POST
       `/api/v1/token/self/renew`).
     - `machine`: `agent` or `acme-client`, for the token of such a program. If POST omits `duration`, the token lasts as
-      long as its team allows. An agent rotates the secret. A new agent token that has only the scope `read` and no
-      `domains` can read no other certificates than its `installs`.
+      long as its team allows. An agent rotates the secret. An agent token that is created without `domains` and
+      `installs`, or loses the last of them, gets no certificates, and is refused with the scope `create`. For all
+      names, send the pattern `*`.
     - `domains`, `issuers`: patterns. The token can only access certificates whose issuer and names all match.
     - `installs`: certificates that the token can read, with their keys, but never change: each a name or
       `issuer/domain`. Access follows edits and renames. Without `domains`, the token can access nothing else.

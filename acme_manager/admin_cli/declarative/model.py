@@ -185,7 +185,11 @@ TOKEN = Kind(
             required=True,
             schema={"items": {"enum": ["create", "read", "update", "delete", "report", "view"]}},
         ),
-        Field("domains", ValueType.LIST, "Patterns of the names that the token may use. Empty: all names."),
+        Field(
+            "domains",
+            ValueType.LIST,
+            "Patterns of the names that the token may use. Empty: all names, but none for a new agent token.",
+        ),
         Field("issuers", ValueType.LIST, "Patterns of the issuers that the token may use. Empty: all issuers."),
         Field("installs", ValueType.LIST, "Certificates that the token can only read. Without domains: nothing else."),
         Field(

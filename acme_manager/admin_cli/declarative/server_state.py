@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
+from acme_manager.admin_cli.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.model import (
     CERTIFICATE,
@@ -93,6 +94,8 @@ def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:
     for record in _fetch_records(client, kind):
         if _can_describe(kind, record):
             settings = {field.key: _read_api_value(field, record) for field in kind.fields}
+            if kind is TOKEN and is_agent_with_implied_names(record):
+                settings["domains"] = ["*"]
             name = f"{record['owner']}/{record['title']}" if kind is ENDPOINT else kind.format_name(settings)
             described.append(ExistingResource(name, settings, record))
         else:
@@ -114,7 +117,8 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
     if not kind.has_owner:
         return bool(record["source"] == "storage")  # not in config.yml
     if kind is TOKEN:
-        has_declarable_rights = record.get("has_read_only_bindings") and any(map(record.get, ("installs", "domains")))
+        has_listed_rights = record.get("has_read_only_bindings") and any(map(record.get, ("installs", "domains")))
+        has_declarable_rights = has_listed_rights or is_agent_without_certificates(record)
         return bool(record.get("token_name") and (has_declarable_rights or not record.get("certificates")))
     if kind is CERTIFICATE:
         return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != SERVER_OWNER

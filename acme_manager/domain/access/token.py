@@ -231,6 +231,11 @@ class Token:
         return self.has_read_only_bindings and not self.domains
 
     @property
+    def implies_all_names(self) -> bool:
+        """Whether the token covers all names without the pattern `*`. No new agent token does."""
+        return not self.domains and not self.certificates
+
+    @property
     def bindings(self) -> tuple[CertificateBinding, ...]:
         """The certificates that the token is bound to. Another certificate may have the ID of one by now."""
         return self.stored_bindings or _derive_bindings(self.certificates)

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from acme_manager.admin_cli.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
@@ -225,7 +226,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Scope", token.get("scope")),
             ("Domains", token.get("domains", "none" if token.get("certificates") else "any")),
             ("Issuers", token.get("issuers", "any that is not restricted")),
-            ("Certificates", token.get("certificates")),
+            ("Certificates", "none" if is_agent_without_certificates(token) else token.get("certificates")),
             ("Installs", token.get("installs")),
             ("Expires", format_time_with_distance(token.get("expires"))),
             ("Renewable until", format_time(token.get("renewable_until"))),
@@ -261,7 +262,8 @@ def create_token(session: Session, /, name: str | None, duration: str | None, ou
     """Create an API token, and print its secret once.
 
     By default, an agent token lasts until it is revoked. The token can request certificates for the names in --domain,
-    and install the certificates in --install. Without these options, the token gets no certificates.
+    and install the certificates in --install. Without these options, the token gets no certificates, and can't
+    have the scope create. For all names, use --domain '*'.
     """
     settings["scope"] = settings["scope"] or _choose_default_scopes(settings)
     if duration is None and not settings["machine"]:
@@ -279,8 +281,12 @@ def create_token(session: Session, /, name: str | None, duration: str | None, ou
         require_support_for_machine_tokens(session.admin_client)
     if "installs" in body:
         _require_support_for_installs(session.admin_client)
-    _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
-    if not session.json:
+    token_id = _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
+    if session.json:
+        return
+    if "machine" in body and "domains" not in body:
+        _print_note_without_names(find_token(session.admin_client, token_id))  # an older server may grant all names
+    else:
         _print_usage_note(body)
 
 
@@ -291,13 +297,21 @@ def _choose_default_scopes(settings: JsonObject) -> list[str]:
     return list_default_agent_scopes(has_domains=bool(settings["domains"]))
 
 
+def _print_note_without_names(token: JsonObject) -> None:
+    """Say what an agent token without names can access. Prints nothing for any other token."""
+    if is_agent_without_certificates(token):
+        print_note("The token can only maintain trust files. For certificates, use --domain or --install.")
+    elif is_agent_with_implied_names(token):
+        print_note(
+            "Warning: this agent token can download the private keys for all names. To limit the token, run "
+            f"'acme-manager token update {token['id']}' with --domain or --install."
+        )
+
+
 def _print_usage_note(body: JsonObject) -> None:
     """Say what a new token can do, if its settings suggest something else."""
     if set(body["scope"]) == {"read"} and "installs" not in body:
-        if "machine" in body and "domains" not in body:
-            print_note("The token can only maintain trust files. For certificates, use --domain or --install.")
-        else:
-            print_note(f"Permissions: {_describe_scopes(body)} For a token without private keys, use --scope view.")
+        print_note(f"Permissions: {_describe_scopes(body)} For a token without private keys, use --scope view.")
     if set(body["scope"]) == {"view"}:
         print_note("Send the header 'Authorization: Bearer SECRET', for example with GET /api/v1/certificates.")
 
@@ -366,8 +380,8 @@ def warn_about_unknown_issuers(token: JsonObject) -> None:
 
 def _issue_secret(
     session: Session, send: Callable[[], JsonObject], output: str, verb: str, token_id: str | None = None
-) -> None:
-    """Send a request that returns a new secret, and output the secret. An unwritable file fails before the request."""
+) -> str:
+    """Request a new secret, output the secret, and return the token's ID. An unwritable file prevents the request."""
     if output == STANDARD_STREAM:
         token = send()
     else:
@@ -380,15 +394,15 @@ def _issue_secret(
                 raise
     token.pop("tokenHash", None)
     warn_about_unknown_issuers(token)
+    summary = f"{verb} {_describe_token(token)}. Expires: {format_time(token['expires'])}."
     if session.json:
         print_json(token)
-        return
-    summary = f"{verb} {_describe_token(token)}. Expires: {format_time(token['expires'])}."
-    if output == STANDARD_STREAM:
+    elif output == STANDARD_STREAM:
         print_note(f"{summary} The secret is shown only now.")
         print_line(token["token"])
     else:
         print_line(f"{summary} The secret is in {output}.")
+    return str(token["id"])
 
 
 @group.command(
@@ -439,7 +453,10 @@ def update_token(
         client.put(build_path("token", token["id"], "renewal"), {"renewable_for": renewable_for})
     if restrict_reading:
         client.post(build_path("token", token["id"], "restrict-reading"))
-    session.print_result(find_token(client, token["id"]), f"Updated {_describe_token(token)}.")
+    updated = find_token(client, token["id"])
+    session.print_result(updated, f"Updated {_describe_token(token)}.")
+    if not session.json:
+        _print_note_without_names(updated)
 
 
 @group.command(

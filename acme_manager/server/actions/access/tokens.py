@@ -36,7 +36,8 @@ from acme_manager.server.services.impact.model import Impact, build_missing_impa
 class TokenUpdateParams:
     """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything.
 
-    Without `installs`, the token keeps the certificates that it installs.
+    Without `installs`, the token keeps the certificates that it installs. An agent token gains no names from empty
+    `domains`.
     """
 
     id: str = ""

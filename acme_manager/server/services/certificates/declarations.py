@@ -28,7 +28,14 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.restrictions import build_administrator_token, list_disallowed_names
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
+from acme_manager.domain.access.token import (
+    MachineKind,
+    Scope,
+    Token,
+    format_token_expiry,
+    has_token_expired,
+    set_token_renewal_period,
+)
 from acme_manager.domain.certificates.certificate import (
     IMPORTED_ISSUER,
     METADATA_ONLY_FIELDS,
@@ -206,6 +213,8 @@ class DeclarationChecker:
                 return
         self.check_owner(params.username)
         validity = await self._tokens.builder.validate_params(params, old)
+        if not (params.domains or params.installs):
+            self._check_token_without_names(params, old)
         if old is None or result.replaces:
             expires = format_token_expiry(None if validity.lifetime is None else now + validity.lifetime)
             token = Token(id=result.id, token_hash="", username=params.username, expires=expires)
@@ -216,6 +225,17 @@ class DeclarationChecker:
         token = set_token_renewal_period(token, None if validity.renewable is None else now + validity.renewable)
         team = self._get_team(params.username)
         check_token_lifetime(team, token, now)
+
+    def _check_token_without_names(self, params: TokenParams, old: Token | None) -> None:
+        """Raise InvalidRequest if the token would be refused, or would not get the rights that the file describes."""
+        scope = tuple(map(Scope, params.scope))
+        declared = Token(id="", token_hash="", username=params.username, scope=scope, machine=params.machine)
+        token = self._tokens.builder.apply_installs(declared, old, ())
+        if token.only_installs and old and old.machine == MachineKind.AGENT and not token.machine:
+            raise InvalidRequest(
+                "without 'machine: agent', this token needs 'domains': list the names to allow, or '*' for all names",
+                "domains",
+            )
 
     async def check_certificates(
         self, declarations: Sequence[tuple[str, CertificateParams, str]], deleted_ids: Iterable[str]
@@ -533,8 +553,12 @@ def _select_declarable_token(namesakes: Sequence[Token]) -> Token | None:
     if len(namesakes) > 1:  # for example, after a restore into storage that had other tokens
         ids = ", ".join(token.id for token in namesakes)
         raise Conflict(f"several tokens have this name ({ids}): rename or revoke all but one of them")
-    if namesakes and namesakes[0].only_installs and not namesakes[0].installs:  # in a file, that means all certificates
-        raise Conflict(f"the token {namesakes[0].id} has this name, and no certificate left: revoke that token")
-    if namesakes and namesakes[0].has_copied_patterns:
-        raise Conflict(f"the token {namesakes[0].id} has this name, and belongs to a host: choose another name")
-    return namesakes[0] if namesakes else None
+    if not namesakes:
+        return None
+    token = namesakes[0]
+    # In a file, only an agent token can have no certificates: any other token without names has all certificates.
+    if token.only_installs and not token.installs and token.machine != MachineKind.AGENT:
+        raise Conflict(f"the token {token.id} has this name, and no certificate left: revoke that token")
+    if token.has_copied_patterns:
+        raise Conflict(f"the token {token.id} has this name, and belongs to a host: choose another name")
+    return token

@@ -1,4 +1,4 @@
-"""Turns the `installs` of a token request into bindings."""
+"""Turns the `installs` of a token request into bindings, and decides what a token without names gets."""
 
 from __future__ import annotations
 
@@ -21,12 +21,8 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
 
     `token` has the requested owner, scopes and patterns. Raises InvalidRequest.
     """
-    if installs and token.is_view_only:
-        raise InvalidRequest("a token with the scope 'view' can't install certificates: use only 'domains'", "scope")
-    if installs and Scope.READ not in token.scope:
-        raise InvalidRequest("a token with 'installs' needs the scope 'read': add that scope", "scope")
-    if installs and len(installs) > _MAX_INSTALLS:
-        raise InvalidRequest(f"'installs' can have at most {_MAX_INSTALLS} certificates: use 'domains'", "installs")
+    if installs:
+        _validate_installs(token, installs)
     unbound = attrs.evolve(token, certificates=(), stored_bindings=(), has_read_only_bindings=False)
     current = old.bindings if old and old.username == token.username else ()
     if old and old.has_copied_patterns:
@@ -37,18 +33,52 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
                 return unchanged
             unbound = attrs.evolve(unbound, domains=(), issuers=())  # nobody has granted these patterns
         elif installs is None:
-            return unbound
+            return _limit_agent_without_names(unbound, old)
     if installs is None:
         bindings = list(current)
     else:
         bindings = [_bind(deps, token.username, reference.strip(), current) for reference in installs]
         _reject_reused_names(deps, token.username, bindings)
-    is_new_reading_agent = old is None and token.machine == MachineKind.AGENT and token.scope == (Scope.READ,)
-    # A token without patterns must not get all certificates by losing its last binding.
-    needs_explicit_grants = is_new_reading_agent or bool(old and old.certificates)
-    if bindings or (needs_explicit_grants and not unbound.domains):
-        return attrs.evolve(unbound, has_read_only_bindings=True).with_bindings(bindings)
+    if bindings:
+        return _with_read_only_bindings(unbound, bindings)
+    unbound = _limit_agent_without_names(unbound, old)
+    if old and old.certificates and not unbound.domains:  # no token gets all certificates by losing its last binding
+        return _with_read_only_bindings(unbound, ())
     return unbound
+
+
+def _validate_installs(token: Token, installs: Collection[str]) -> None:
+    if token.is_view_only:
+        raise InvalidRequest("a token with the scope 'view' can't install certificates: use only 'domains'", "scope")
+    if Scope.READ not in token.scope:
+        raise InvalidRequest("a token with 'installs' needs the scope 'read': add that scope", "scope")
+    if len(installs) > _MAX_INSTALLS:
+        raise InvalidRequest(f"'installs' can have at most {_MAX_INSTALLS} certificates: use 'domains'", "installs")
+
+
+def _limit_agent_without_names(token: Token, old: Token | None) -> Token:
+    """Return an unbound token, which gets no certificates if it is or was an agent token, and has no `domains`.
+
+    A token that already covers all names of its owner keeps its rights. Raises InvalidRequest for the scope `create`.
+    """
+    is_agent = token.machine == MachineKind.AGENT or (old is not None and old.machine == MachineKind.AGENT)
+    if token.domains or not is_agent:
+        return token
+    if old and old.implies_all_names and old.username == token.username:
+        return token
+    # A token whose last certificate has moved to another owner stays editable.
+    had_scope_without_names = old and old.only_installs and not old.bindings and Scope.CREATE in old.scope
+    if Scope.CREATE in token.scope and not had_scope_without_names:
+        raise InvalidRequest(
+            "an agent token with the scope 'create' needs 'domains': list the names to allow, or '*' for all names. "
+            "For a token without certificates, remove that scope",
+            "domains",
+        )
+    return _with_read_only_bindings(token, ())
+
+
+def _with_read_only_bindings(token: Token, bindings: Collection[CertificateBinding]) -> Token:
+    return attrs.evolve(token, has_read_only_bindings=True).with_bindings(bindings)
 
 
 def find_bound_certificate(deps: NodeDeps, binding: CertificateBinding) -> Certificate | None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.token import (
+    MachineKind,
     Token,
     TokenProvenance,
     append_creator_to_purpose,
@@ -85,7 +86,7 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
     is_equal_by_field = {
         "purpose": token.purpose in {params.purpose, keep_creating_member(params.purpose, token)},
         "scope": set(token.scope) == set(params.scope),
-        "domains": set(token.domains) == set(params.domains),
+        "domains": _has_domains(token, params),
         "issuers": set(token.issuers) == set(params.issuers),
         "installs": _has_installs(token, params.installs),
         "duration": _is_same_period(token.duration, params.duration),
@@ -95,6 +96,13 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
         "rate_limit_max_requests": token.rate_limit_max_requests == params.rate_limit_max_requests,
     }
     return [field for field, is_equal in is_equal_by_field.items() if not is_equal]
+
+
+def _has_domains(token: Token, params: TokenParams) -> bool:
+    """Return True if a request has the token's patterns. An export has `*` for an agent token that implies it."""
+    if token.machine == MachineKind.AGENT and token.implies_all_names and not params.installs:
+        return set(params.domains) <= {"*"}
+    return set(token.domains) == set(params.domains)
 
 
 def _has_installs(token: Token, installs: Collection[str]) -> bool:

@@ -190,7 +190,7 @@ async def test_extension_reports_no_crl_outage_before_the_agents_next_run(autoju
 
 async def test_agent_that_has_lost_its_rotated_secret_is_refused_instead_of_offline(autojump_clock):
     async with open_site() as site:
-        token, original = await site.create_token("200d", machine="agent")
+        token, original = await site.create_token("200d", machine="agent", domains=("*",))
         bearer = original
         for day in (45, 46, 100):
             await site.go_to_day(day)
@@ -208,7 +208,7 @@ async def test_agent_that_has_lost_its_rotated_secret_is_refused_instead_of_offl
 
 async def test_rotation_without_a_later_report_is_no_evidence_of_a_lost_secret():
     async with open_site() as site:
-        _, bearer = await site.create_token("200d", machine="agent")
+        _, bearer = await site.create_token("200d", machine="agent", domains=("*",))
         await site.report(bearer)
         for day in (45, 46):
             await site.go_to_day(day)
@@ -263,7 +263,7 @@ async def test_ended_secret_needs_a_new_token(action, cause):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("fields", [{"renewable_for": "2y"}, {"machine": "agent", "duration": ""}])
+@pytest.mark.parametrize("fields", [{"renewable_for": "2y"}, {"machine": "agent", "duration": "", "domains": ("*",)}])
 async def test_agent_that_renews_in_time_raises_no_alert_and_is_not_refused_when_it_stops(fields):
     async with open_site() as site:
         _, bearer = await site.create_token(**fields)
