@@ -66,7 +66,7 @@ from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import parse_leaf_certificate, split_chain
-from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
+from acme_manager.domain.certificates.version import VersionIdentity, is_same_version
 
 _log = structlog.get_logger(__name__)
 _ATTEMPTS_BEFORE_CONFLICT_CHECK = 2  # per version, at a destination where another certificate keeps replacing it
@@ -125,7 +125,7 @@ class DestinationDeliveryPass:
         await self._save_program_state(destination, configured, program_state)
         probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
         unix_now = self.context.unix_now
-        version = CertificateVersion.from_pem(parts.certificate)
+        version = VersionIdentity.from_pem(parts.certificate)
         delivery = DestinationDeliveryState().of(version).with_attempt_started(unix_now)
         responds = probe_result is not None and bool(probe_result.serial)
         delivery = delivery.delivered(unix_now)
@@ -208,7 +208,7 @@ class DestinationDeliveryPass:
         key = destination_delivery_key(destination.name, configured.identity)
         program = DestinationProgram(destination, self.runner)
         state = self.context.state
-        version = CertificateVersion.from_pem(parts.certificate)
+        version = VersionIdentity.from_pem(parts.certificate)
         delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
         in_backoff = await self._is_destination_in_backoff(delivery, program)
         partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.halfway
@@ -485,7 +485,7 @@ async def _verify_destination(
     if program.destination.check:
         check = parse_probe_target(program.destination.check)
         known = context.state.get_destination_delivery(program.destination.name, configured.identity)
-        is_confirmed = known.of(CertificateVersion.from_pem(parts.certificate)).verified and not known.chain_problem
+        is_confirmed = known.of(VersionIdentity.from_pem(parts.certificate)).verified and not known.chain_problem
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered and not program.destination.apply_within else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             return await verify_served_certificate(

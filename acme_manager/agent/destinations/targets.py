@@ -18,7 +18,7 @@ from acme_manager.domain.certificates.keys import (
     extract_leaf_public_key,
     parse_leaf_certificate,
 )
-from acme_manager.domain.certificates.version import CertificateVersion
+from acme_manager.domain.certificates.version import VersionIdentity
 
 _PROGRAMS_WITH_TARGET_BY_IDENTITY = ("aws-acm",)
 _PROGRAMS_WITH_TARGET_BY_DOMAIN = ("acmesh", "ansible")
@@ -75,7 +75,7 @@ def record_delivery(
     names = tuple(sorted(name.value for name in parse_leaf_certificate(certificate).names))
     target = get_target(state, destination, configured)
     delivery = state.get_destination_delivery(destination.name, configured.identity)
-    earlier_pins = () if delivery.of(CertificateVersion.from_pem(certificate)).verified else target.key_pins
+    earlier_pins = () if delivery.of(VersionIdentity.from_pem(certificate)).verified else target.key_pins
     pins = tuple(dict.fromkeys((*earlier_pins, compute_public_key_pin(extract_leaf_public_key(certificate)))))
     target = attrs.evolve(target, identity=configured.identity, names=names, key_pins=pins[-_MAX_KEY_PINS:])
     targets = {**state.targets.get(destination.name, {}), configured.identity: target}

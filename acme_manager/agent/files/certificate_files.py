@@ -75,7 +75,7 @@ from acme_manager.agent.verification.service_config import find_config_file_refe
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry, parse_leaf_certificate
-from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
+from acme_manager.domain.certificates.version import VersionIdentity, is_same_version
 from acme_manager.domain.times import parse_go_time
 
 _log = structlog.get_logger(__name__)
@@ -333,7 +333,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
     file_bundle = subject.configured.file_bundle if subject.configured else None
     if convert_bundle(original, bundle=file_bundle).certificate != certificate_text:
         drift = f"{paths.certificate.name} does not match the 'bundle' setting"
-    version = CertificateVersion.from_pem(original.certificate) if certificate_text else CertificateVersion()
+    version = VersionIdentity.from_pem(original.certificate) if certificate_text else VersionIdentity()
     if chain is FileState.MISSING and _was_issued_without_chain(common, paths, subject.entry, version.fingerprint):
         chain = FileState.PRESENT
     reusable_key = read_reusable_key(paths) if key is FileState.MISSING else ""

@@ -33,7 +33,7 @@ from acme_manager.agent.state.local_deployments import (
     PostDeployHook,
     is_export_key,
 )
-from acme_manager.domain.certificates.version import CertificateVersion, is_same_version
+from acme_manager.domain.certificates.version import VersionIdentity, is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.times import format_utc_time
 
@@ -321,10 +321,8 @@ class DestinationDeliveryState:
     )
     has: str = ""  # the same digest of the last version that was delivered
     # The descriptions of `version` and `has`. The state of an earlier release has only the digests.
-    offered: CertificateVersion = attrs.Factory(
-        lambda self: CertificateVersion(fingerprint=self.version), takes_self=True
-    )
-    received: CertificateVersion = attrs.Factory(lambda self: CertificateVersion(fingerprint=self.has), takes_self=True)
+    offered: VersionIdentity = attrs.Factory(lambda self: VersionIdentity(fingerprint=self.version), takes_self=True)
+    received: VersionIdentity = attrs.Factory(lambda self: VersionIdentity(fingerprint=self.has), takes_self=True)
     stage: DeliveryStage = DeliveryStage.DUE
     why: str = ""  # the current error; empty: none
     tries: int = 0  # unsuccessful attempts
@@ -367,7 +365,7 @@ class DestinationDeliveryState:
             return f"{self.stage}: {UNVERIFIED_DELIVERY_MESSAGE}"
         return self.chain_problem or self.stage
 
-    def of(self, version: CertificateVersion) -> DestinationDeliveryState:
+    def of(self, version: VersionIdentity) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
         received = version if is_same_version(self.has, version) else self.received
         if is_same_version(self.version, version):

@@ -13,7 +13,7 @@ from acme_manager.domain.times import format_rfc3339
 
 
 @attrs.frozen(kw_only=True)
-class CertificateVersion:
+class VersionIdentity:
     """The digests, serial number and expiry of a version. Unknown values are empty. Agents store the field names."""
 
     fingerprint: str = ""  # of the server's PEM text, which includes the chain if the certificate is bundled
@@ -23,7 +23,7 @@ class CertificateVersion:
     not_after: str = ""  # RFC 3339
 
     @classmethod
-    def from_pem(cls, pem: str) -> CertificateVersion:
+    def from_pem(cls, pem: str) -> VersionIdentity:
         """Describe a certificate's text, as the server sends it. A damaged text has only a fingerprint."""
         try:
             leaf = x509.load_pem_x509_certificate(pem.encode())
@@ -38,7 +38,7 @@ class CertificateVersion:
         )
 
 
-def is_same_version(digest: str, version: Certificate | CertificateVersion) -> bool:
+def is_same_version(digest: str, version: Certificate | VersionIdentity) -> bool:
     """Return True if a recorded or reported digest identifies a version, with or without the version's chain.
 
     Serial numbers don't decide, because imported certificates can share a serial number.
@@ -49,4 +49,4 @@ def is_same_version(digest: str, version: Certificate | CertificateVersion) -> b
         return False
     if digest == version.leaf_sha256:
         return True
-    return isinstance(version, CertificateVersion) and digest == version.leaf_pem_sha256
+    return isinstance(version, VersionIdentity) and digest == version.leaf_pem_sha256

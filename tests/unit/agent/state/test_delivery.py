@@ -20,7 +20,7 @@ from acme_manager.agent.state.model import (
     DeliveryStage,
     DestinationDeliveryState,
 )
-from acme_manager.domain.certificates.version import CertificateVersion
+from acme_manager.domain.certificates.version import VersionIdentity
 
 NOW, HOUR, DAY = 1_800_000_000.0, 3600.0, 86400.0
 OWN, COMMON = frozenset({PostDeployHook.OWN}), frozenset({PostDeployHook.COMMON})
@@ -116,8 +116,8 @@ def test_shared_command_runs_once_for_all_certificates(
     assert list(groups)[-1] == common
 
 
-NEW_VERSION = CertificateVersion(fingerprint="new bundle", leaf_pem_sha256="new")
-NEWER_VERSION = CertificateVersion(fingerprint="newer bundle", leaf_pem_sha256="newer")
+NEW_VERSION = VersionIdentity(fingerprint="new bundle", leaf_pem_sha256="new")
+NEWER_VERSION = VersionIdentity(fingerprint="newer bundle", leaf_pem_sha256="newer")
 NEW = DestinationDeliveryState().of(NEW_VERSION)
 SERVED = NEW.with_attempt_started(NOW).delivered(NOW).with_verification_result("", NOW, serves_other_certificate=False)
 
