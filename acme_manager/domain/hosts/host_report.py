@@ -30,6 +30,7 @@ MAX_SERVICES = 20  # of one certificate
 MAX_SITES_OR_PORTS = 100  # of one fault
 MAX_PENDING_TIME = timedelta(days=7)  # that a destination may take to apply a certificate
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
+_DESTINATION_VERSION = re.compile(rf"\d\S* on ({_HOST_NAME.pattern})")
 _MAX_FIELD_CHARACTERS = 253
 _MAX_CHARACTERS_BY_FIELD = {
     "why": MAX_REASON_CHARACTERS,
@@ -250,7 +251,8 @@ class UnmanagedCertificate:
 class AgentHostReport:
     """An agent's report about the certificates on one host.
 
-    - `version`: the agent's version.
+    - `version`: the agent's version. For a destination, the agent's host follows: `0.4.0 on relay1`. If another host
+      already reports under the destination's name, the server lists this destination as `<host>:relay1`.
     - `redelivers`: true for a destination whose agent delivers the certificates again when `/api/v1/events` asks for
       it.
     - `undone`: work that the agent has left for an administrator to do manually, with the reason.
@@ -266,6 +268,12 @@ class AgentHostReport:
     undone: tuple[str, ...] = ()
     crls: tuple[InstalledCrl, ...] = ()
     manual_steps: tuple[ManualStep, ...] = ()
+
+    @property
+    def delivering_host(self) -> str:
+        """The host whose agent delivers to this destination; empty if the report is about the agent's own host."""
+        match = _DESTINATION_VERSION.fullmatch(self.version)
+        return match[1] if match else ""
 
     def list_manual_steps(self) -> tuple[ManualStep, ...]:
         """Return the facts about `undone`, for an agent of any release."""

@@ -34,6 +34,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ServedCertificateProbe,
     validate_host_name,
+    validate_host_report,
 )
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -81,6 +82,7 @@ from acme_manager.server.http_server.responses.json import (
 from acme_manager.server.services.access.invitations import Invitation
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
+from acme_manager.server.services.hosts.reports.destination_names import choose_name
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
 
@@ -196,7 +198,10 @@ async def submit_host_report() -> Response:
     report = await read_json_body(AgentHostReport)
     if Scope.READ.is_granted_by(caller.scope):
         report = current_services().hosts.reports.with_current_ids(report, caller)
-    is_visible = _build_report_filter(caller, report.host) if caller.read_access.is_restricted else None
+    validate_host_report(report)
+    report = await current_services().hosts.identify_versions(caller.username, report)
+    host = choose_name(current_services().hosts.reports.all_reports(), caller.username, report)
+    is_visible = _build_report_filter(caller, host) if caller.read_access.is_restricted else None
     await current_services().hosts.changes.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
     return Response(b"", 204)
 
@@ -349,7 +354,7 @@ async def wait_for_change() -> Response:
     )
     fields: dict[str, Any] = {"digest": digest, "changed": changed}
     is_visible = partial(current_services().hosts.catalogue.can_view_installed_certificate, access, caller.username)
-    redeliveries = current_services().hosts.reports.pending_redeliveries(caller.username, is_visible)
+    redeliveries = current_services().hosts.reports.pending_redeliveries(caller.username, is_visible, query.host)
     if redeliveries:
         fields["redeliver"] = redeliveries
     prefix = encode_go_json(fields).removesuffix(b"}") + b',"certificates":'

@@ -6,11 +6,13 @@ Those parts therefore have their own functions, and `build_host_services` comes 
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import attrs
 
 from acme_manager.common.build import AgentPackageRepository
+from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
@@ -21,6 +23,7 @@ from acme_manager.server.services.hosts.access.token_migration import HostTokenM
 from acme_manager.server.services.hosts.access.tokens_without_host import TokensWithoutHost
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
+from acme_manager.server.services.hosts.reports.versions import identify_reported_versions
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
@@ -41,6 +44,7 @@ class HostServices:
 
     reports: HostReportRegistry
     changes: HostChanges
+    identify_versions: Callable[[str, AgentHostReport], Awaitable[AgentHostReport]]  # receives the owner and a report
     enrollment: HostEnrollment
     token_binder: HostTokenBinder
     access: HostAccessInspector
@@ -99,6 +103,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     return HostServices(
         reports=reports,
         changes=changes,
+        identify_versions=partial(identify_reported_versions, core.orders.store),
         enrollment=enrollment,
         token_binder=core.host_token_binder,
         access=inspector,

@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, InvalidRequest, StaleVersion, StorageDenied
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, validate_host_report
+from acme_manager.server.services.hosts.reports.destination_names import (
+    choose_name,
+    qualify_name,
+    remove_merged_entries,
+)
 from acme_manager.server.services.hosts.reports.record import (
     HostReport,
 )
@@ -41,10 +47,14 @@ class HostChanges:
 
         Raises InvalidRequest, StorageUnavailable, NotLeader, NoQuorum.
         """
-        key = f"{owner}/{report.host}"
         if self.reports.collection.synchronizer.needs_comparison:
             validate_host_report(report)
-            await self._sync_host(key)  # first, because the report is merged with the host's previous report
+            # First, because the report is merged with the host's previous report.
+            await self._sync_host(f"{owner}/{report.host}")
+            if report.delivering_host:
+                await self._sync_host(f"{owner}/{qualify_name(report)}")
+        report = self._name_destination(owner, report, can_see, sender)
+        key = f"{owner}/{report.host}"
         previous = self.reports.all_reports().get(key)
         self.reports.accept_report(owner, report, can_see=can_see, sender=sender)
         current = self.reports.all_reports().get(key)
@@ -54,6 +64,18 @@ class HostChanges:
             await self._sync_host(key)
             if _select_content(self.reports.all_reports().get(key)) == _select_content(current):
                 self._changed_keys.discard(key)
+
+    def _name_destination(
+        self, owner: str, report: AgentHostReport, can_see: Callable[[InstalledCertificate], bool] | None, sender: str
+    ) -> AgentHostReport:
+        """Return a destination's report under a name that no other host uses. A host's report is unchanged."""
+        name = choose_name(self.reports.all_reports(), owner, report)
+        namesake = self.reports.all_reports().get(f"{owner}/{report.host}")
+        if name != report.host and namesake is not None and sender in namesake.senders:
+            remainder = remove_merged_entries(namesake, can_see)
+            if remainder != namesake:
+                self.reports.publish_report(replace(remainder, at=namesake.at + 1))  # newer than the stored copy
+        return attrs.evolve(report, host=name)
 
     async def load_reports(self) -> dict[str, int]:
         """Wait until this leader has read all stored reports, and return their number as a worker's statistics."""

@@ -55,6 +55,7 @@ from acme_manager.server.services.hosts.reports.deployment_totals import (
     DeploymentTotals,
     HostDeploymentCounts,
 )
+from acme_manager.server.services.hosts.reports.destination_names import get_configured_name
 from acme_manager.server.services.hosts.reports.record import (
     HOST_REPORTS,
     OFFLINE_AFTER,
@@ -589,13 +590,20 @@ class HostReportRegistry:
         """As the leader, ask the agent to deliver to a destination again. Raises NotLeader, NoQuorum."""
         self.publish_report(replace(host, redeliver=to_unix_milliseconds(self._clock.now())))
 
-    def pending_redeliveries(self, owner: str, can_see: Callable[[InstalledCertificate], bool]) -> Mapping[str, int]:
-        """Return the redelivery request times of the owner's destinations with certificates that a token can see."""
+    def pending_redeliveries(
+        self, owner: str, can_see: Callable[[InstalledCertificate], bool], agent_host: str
+    ) -> Mapping[str, int]:
+        """Return the redelivery request times of the owner's destinations with certificates that a token can see.
+
+        An agent that names its host gets no requests for the destinations of other hosts.
+        """
         now = to_unix_milliseconds(self._clock.now())
+        requested = sorted(map(self._reports.__getitem__, self._redelivery_requested), key=attrgetter("redeliver"))
         return {
-            host.report.host: host.redeliver
-            for host in map(self._reports.__getitem__, self._redelivery_requested)
+            get_configured_name(host.report): host.redeliver
+            for host in requested
             if host.owner == owner
+            and (not agent_host or host.report.delivering_host in {"", agent_host})
             and abs(now - host.redeliver) < _REDELIVERY_WINDOW_MS
             and any(map(can_see, host.report.certificates))
         }

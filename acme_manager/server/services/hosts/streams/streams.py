@@ -156,7 +156,7 @@ class AgentStreams:
             digest=snapshot.digest,
             time=int(self._deps.clock.now().timestamp()),
             list_version="" if is_renewal_due else snapshot.list_version,
-            redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible)),
+            redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible, request.host)),
             reconnect_within=self.open_count // (_RECONNECTS_PER_SECOND_AND_NODE * max(self._other_node_count, 1)),
             final=is_final,
         )
