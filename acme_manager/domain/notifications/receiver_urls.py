@@ -61,7 +61,7 @@ _EXPECTED_URLS = {
     ReceiverType.SLACK: "the URL of an incoming webhook, which starts with https://hooks.slack.com/services/",
     ReceiverType.TEAMS: "the https:// URL of a workflow that posts to a channel when a webhook request is received",
     ReceiverType.EMAIL: "a URL such as mailtos://USER:PASSWORD@mail.example.com?from=ADDRESS&to=ADDRESS",
-    ReceiverType.PAGERDUTY: "a URL such as pagerduty://INTEGRATION_KEY@API_KEY",
+    ReceiverType.PAGERDUTY: "a URL such as pagerduty://INTEGRATION_KEY@unused",
 }
 
 

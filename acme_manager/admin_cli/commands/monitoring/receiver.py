@@ -46,7 +46,7 @@ _URL_PROMPTS = {
     "slack": "Slack webhook URL",
     "teams": "Microsoft Teams webhook URL",
     "email": "Email URL (mailtos://USER:PASSWORD@SERVER?to=ADDRESS)",
-    "pagerduty": "PagerDuty URL (pagerduty://INTEGRATION_KEY@API_KEY)",
+    "pagerduty": "PagerDuty URL (pagerduty://INTEGRATION_KEY@unused)",
     "webhook": "Webhook URL",
     "apprise": "Apprise URL",
 }

@@ -31,7 +31,6 @@ TYPE_LABELS: Mapping[ReceiverType, str] = {
 _DELAY_CHOICES_SECONDS = (60, 300, 900, 3600, 4 * 3600)
 _SIGNING_KEY_BYTES = 32
 _EMAIL_FIELDS = ("smtp_server", "smtp_user", "smtp_password", "sender", "recipients")
-_PAGERDUTY_FIELDS = ("integration_key", "api_key")
 
 
 def build_initial_form(receiver_type: ReceiverType) -> Form:
@@ -67,7 +66,7 @@ def parse_receiver_form(form: Form, *, is_new: bool) -> ReceiverParams:
     """
     url = form["url"]
     email = _read_email_fields(form, is_new=is_new)
-    if form["type"] == ReceiverType.PAGERDUTY and (is_new or any(form[name] for name in _PAGERDUTY_FIELDS)):
+    if form["type"] == ReceiverType.PAGERDUTY and (is_new or form["integration_key"]):
         url = _build_pagerduty_url(form)
     return ReceiverParams(
         type=form["type"],
@@ -109,10 +108,10 @@ def _read_email_fields(form: Form, *, is_new: bool) -> dict[str, str]:
 
 
 def _build_pagerduty_url(form: Form) -> str:
+    """Return the URL with a placeholder for the API key, which Apprise requires but the Events API doesn't use."""
     errors = ValidationErrorCollector()
-    for name in _PAGERDUTY_FIELDS:
-        if not form[name]:
-            errors.add_error(name, "Enter the key from PagerDuty.")
+    if not form["integration_key"]:
+        errors.add_error("integration_key", "Enter the key from PagerDuty.")
     errors.raise_if_any()
     region = "?region=eu" if form["region"] == "eu" else ""
-    return f"pagerduty://{quote(form['integration_key'], safe='')}@{quote(form['api_key'], safe='')}{region}"
+    return f"pagerduty://{quote(form['integration_key'], safe='')}@unused{region}"

@@ -120,6 +120,16 @@ async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
             assert {"name", field} <= (await admin.submit(form)).wrong().keys()
 
 
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("full_layout")
+async def test_pagerduty_needs_only_the_integration_key() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        form = (await admin.get("receiver-edit?type=pagerduty")).form("receiver-edit")
+        await admin.submit(form, name="night-shift", integration_key="a" * 32)
+        assert "night-shift" in (await admin.get("notifications")).root.text
+
+
 async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_again() -> None:
     async with open_api() as api:
         browser = await administrator(api)
