@@ -56,8 +56,8 @@ async def test_wrong_settings_are_explained(tmp_path: Path, name: str, variable:
         await expect_failure(program, build_program_input("www.example.test"), message, "credentials")
 
 
-async def test_vault_keeps_tags_and_gets_no_duplicate_versions(tmp_path: Path) -> None:
-    payload = build_program_input("www.example.test")
+async def test_vault_keeps_tags_and_key_policy_and_gets_no_duplicate_versions(tmp_path: Path) -> None:
+    payload = {**build_program_input("www.example.test"), "key_type": "ec256"}
     with azure_key_vault(tmp_path) as cloud:
         program = make_program(AZURE, cloud.env)
         cloud.write_error = build_error(409, "Deleted", innererror={"code": "ObjectIsDeletedButRecoverable"})
@@ -66,13 +66,17 @@ async def test_vault_keeps_tags_and_gets_no_duplicate_versions(tmp_path: Path) -
         cloud.resources["www"] = {
             "id": f"{cloud.url}/certificates/www/0",
             "attributes": {"enabled": True},
-            "policy": {"secret_props": {"contentType": "application/x-pem-file"}},
+            "policy": {
+                "secret_props": {"contentType": "application/x-pem-file"},
+                "key_props": {"exportable": False, "kty": "RSA-HSM"},
+            },
             "tags": {"team": "shop"},
         }
         await program.deliver_certificate(payload)
         await program.deliver_certificate(payload)
         assert cloud.versions == {"www": [payload["fullchain"]]}
         assert cloud.resources["www"]["tags"] == {"team": "shop"}
+        assert cloud.resources["www"]["policy"]["key_props"] == {"exportable": False, "kty": "EC-HSM"}
 
 
 async def test_google_failures_are_explained(tmp_path: Path) -> None:

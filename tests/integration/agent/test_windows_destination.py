@@ -47,6 +47,8 @@ async def test_central_certificate_store_gets_a_file_per_name_without_a_shell(tm
             delivered = {file.name: read_fullchain(file) for file in store.iterdir()}
             assert delivered == dict.fromkeys(["example.test.pfx", "_.example.test.pfx"], payload["fullchain"])
             assert (TRIPLE_DES_OID in (store / "example.test.pfx").read_bytes()) == (legacy == "1")
+        await program.deliver_certificate(build_program_input("xn--strae-oqa.test"))
+        assert read_fullchain(store / "straße.test.pfx") == read_fullchain(store / "xn--strae-oqa.test.pfx")
         (store / "folder.pfx").mkdir()
         for variable, value, message in (
             ("PFX_PATH", r"C:\missing\www.pfx", "can't be written.*/C:/missing/www.pfx"),
