@@ -7,27 +7,27 @@ import re
 from collections.abc import Mapping
 from functools import partial
 
-from acme_manager.domain.targets.catalogue import load_targets
+from acme_manager.domain.targets.catalogue import list_offered_targets
 from acme_manager.domain.targets.model import Target, TargetGroup, list_placeholders
 from scripts.support.markdown_pages import Rows, Table
 
 
 def _build_command_rows(group: TargetGroup, _present: Rows) -> Rows:
     rows = []
-    for target in load_targets(group):
+    for target in list_offered_targets(group):
         flags = ", ".join(f"`-{question.flag}`" for question in target.questions if question.asked)
         rows.append([f"`{target.id}`", target.name, target.tested, flags])
     return [["Target", "Used by", "Tested", "Flags"], *rows]
 
 
 def _build_download_rows(_present: Rows) -> Rows:
-    rows = [[f"`{target.id}`", target.name, target.summary] for target in load_targets(TargetGroup.DOWNLOAD)]
+    rows = [[f"`{target.id}`", target.name, target.summary] for target in list_offered_targets(TargetGroup.DOWNLOAD)]
     return [["Target", "Used by", "Description"], *rows]
 
 
 def _build_acme_client_rows(_present: Rows) -> Rows:
     rows = []
-    for target in load_targets(TargetGroup.ACME):
+    for target in list_offered_targets(TargetGroup.ACME):
         anchor = re.sub(r"[^\w -]", "", target.name).lower().replace(" ", "-")
         name = f"[{target.name}](acme-clients.md#{anchor})" if target.steps else target.name
         notes = "; ".join(filter(None, (target.summary, _format_limits(target))))
@@ -37,7 +37,7 @@ def _build_acme_client_rows(_present: Rows) -> Rows:
 
 def _build_destination_program_rows(_present: Rows) -> Rows:
     rows = []
-    for target in load_targets(TargetGroup.REMOTE):
+    for target in list_offered_targets(TargetGroup.REMOTE):
         if not target.acmesh_hook:
             program = f"[`{target.program}`](../reference/destination-programs.md#{target.program})"
             rows.append([target.name, target.tested, program, _format_limits(target)])
@@ -46,11 +46,18 @@ def _build_destination_program_rows(_present: Rows) -> Rows:
 
 def _build_deploy_hook_rows(_present: Rows) -> Rows:
     rows = [
-        [target.name, target.tested, f"`{target.acmesh_hook}`", _format_variables(target), _format_limits(target)]
-        for target in load_targets(TargetGroup.REMOTE)
+        [
+            target.name,
+            target.tested,
+            f"`{target.acmesh_hook}`",
+            _format_variables(target),
+            target.side_effects,
+            _format_limits(target),
+        ]
+        for target in list_offered_targets(TargetGroup.REMOTE)
         if target.acmesh_hook
     ]
-    return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
+    return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Each delivery", "Limits"], *rows]
 
 
 def _format_limits(target: Target) -> str:

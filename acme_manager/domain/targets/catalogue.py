@@ -37,6 +37,11 @@ def load_targets(*groups: TargetGroup) -> Sequence[Target]:
     return [target for group in groups or TargetGroup for target in _load_group(group)]
 
 
+def list_offered_targets(*groups: TargetGroup) -> Sequence[Target]:
+    """Return the targets for lists, searches and suggestions, which leave out withdrawn targets."""
+    return [target for target in load_targets(*groups) if not target.withdrawal_reason]
+
+
 def find_target(target_id: str) -> Target | None:
     """Return the target with this ID, or None."""
     return next((target for target in load_targets() if target.id == target_id), None)
@@ -45,7 +50,7 @@ def find_target(target_id: str) -> Target | None:
 def search_targets(text: str) -> Sequence[Target]:
     """Return the targets that match all words of a text."""
     words = set(text.casefold().split())
-    return [target for target in load_targets() if all(word in target.search_text for word in words)]
+    return [target for target in list_offered_targets() if all(word in target.search_text for word in words)]
 
 
 def require_target(target_id: str) -> Target:
@@ -55,6 +60,6 @@ def require_target(target_id: str) -> Target:
         return target
     typed_id = target_id[:_MAX_ID_CHARACTERS]
     suggestion = " or ".join(match.id for match in search_targets(typed_id)[:_MAX_SUGGESTIONS])
-    suggestion = suggestion or suggest_name(typed_id, (known.id for known in load_targets()))
+    suggestion = suggestion or suggest_name(typed_id, (known.id for known in list_offered_targets()))
     advice = f"use {suggestion}, or list all targets" if suggestion else "list the targets"
     raise InvalidRequest(f"there is no target '{typed_id}': {advice} with `acme-manager host targets`", "target")

@@ -72,10 +72,12 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     steps: tuple[SetupStep, ...] = ()  # the lines that the service needs
     note: str = ""
     limitations: str = ""
+    withdrawal_reason: str = ""  # why no list offers the target any more; its commands and destinations still work
 
     # For the group `remote`.
     program: str = ""
     acmesh_hook: str = ""
+    side_effects: str = ""  # completes "Each delivery …"; for an acme.sh hook, from reading the hook's source
     env: Mapping[str, str] = {}
     login_url: str = ""  # a template for the ssh:// or https:// server whose key the user confirms
     apply_within: str = ""  # how long `check` may show the previous certificate after a delivery
@@ -94,6 +96,16 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def has_install_command(self) -> bool:
         """Whether the agent's setup installs the certificate."""
         return self.group in {TargetGroup.LOCAL, TargetGroup.REMOTE}
+
+    @property
+    def warnings(self) -> list[str]:
+        """The sentences that a user has to read before the first delivery."""
+        sentences = []
+        if self.side_effects:
+            sentences.append(f"Each delivery {self.side_effects}.")
+        if self.withdrawal_reason:
+            sentences.append(f"This target is no longer recommended: {self.withdrawal_reason}.")
+        return sentences
 
     @property
     def search_text(self) -> str:

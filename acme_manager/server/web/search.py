@@ -9,7 +9,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.targets.catalogue import load_targets
+from acme_manager.domain.targets.catalogue import list_offered_targets
 from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.search.results import SearchCandidates, SearchHit, SearchHitGroup, SearchKind
@@ -99,7 +99,7 @@ def _list_pages(viewer: Viewer) -> SearchCandidates:
 def _list_targets(viewer: Viewer) -> SearchCandidates:
     """Return the setup page of each target, or the manual for a viewer who can't add hosts."""
     candidates = []
-    for target in load_targets():
+    for target in list_offered_targets():
         prefix = "ACME client" if target.group is TargetGroup.ACME else "Install"
         link = build_page_url("host-add", target=target.id) if viewer.can_manage_tokens() else _TARGETS_MANUAL_PAGE
         hit = SearchHit(title=f"{prefix}: {target.name}", detail=target.summary, link=link)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.targets.catalogue import load_targets, require_target
+from acme_manager.domain.targets.catalogue import list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import explain_obstacle, is_installable
 from acme_manager.domain.targets.model import Guide, Target, TargetGroup
 from acme_manager.server.actions.hosts.targets import build_target_guides
@@ -38,19 +38,19 @@ class TargetChoice(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_target_sections() -> Sequence[TargetSection]:
     """Return all targets, grouped by how they get a certificate."""
-    remote_targets = load_targets(TargetGroup.REMOTE)
+    remote_targets = list_offered_targets(TargetGroup.REMOTE)
     appliances = [target for target in remote_targets if target.acmesh_hook]
     return [
-        TargetSection("On a Linux host", load_targets(TargetGroup.LOCAL)),
+        TargetSection("On a Linux host", list_offered_targets(TargetGroup.LOCAL)),
         TargetSection("On another system", [target for target in remote_targets if not target.acmesh_hook]),
         TargetSection("NAS, appliances and more", appliances, is_collapsed=True),
-        TargetSection("With its own ACME client", load_targets(TargetGroup.ACME), is_collapsed=True),
+        TargetSection("With its own ACME client", list_offered_targets(TargetGroup.ACME), is_collapsed=True),
         _build_manual_section(),
     ]
 
 
 def _build_manual_section() -> TargetSection:
-    return TargetSection("Manually", load_targets(TargetGroup.DOWNLOAD))
+    return TargetSection("Manually", list_offered_targets(TargetGroup.DOWNLOAD))
 
 
 def build_target_choice(

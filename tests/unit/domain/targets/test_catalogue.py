@@ -80,6 +80,19 @@ def test_ids_are_unique_across_files() -> None:
     assert [target_id for target_id, count in counts.items() if count > 1] == []
 
 
+def test_every_acme_sh_hook_states_its_side_effects() -> None:
+    assert [target.id for target in load_targets() if target.acmesh_hook and not target.side_effects] == []
+
+
+@pytest.mark.parametrize("target_id", ["ruckus", "gcore"])
+def test_withdrawn_target_is_not_offered_but_still_known(target_id: str) -> None:
+    assert search_targets(target_id) == []
+    target = require_target(target_id)
+    assert "no longer recommended" in target.warnings[-1]
+    destination = Destination(name="old", program="acmesh", env={"ACMESH_HOOK": target.acmesh_hook})
+    assert target.required_variables[0] in describe_missing_variables(destination)
+
+
 def test_misspelt_key_is_rejected() -> None:
     with pytest.raises(msgspec.ValidationError, match="secert"):
         parse_targets(NEW_DEVICE.replace("secret", "secert"), TargetGroup.REMOTE)
