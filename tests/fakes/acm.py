@@ -41,6 +41,7 @@ class FakeAcm:
             request, SubjectAlternativeNameSummaries=names
         )
         self.file.write_text(json.dumps(self.certificates))
+        return {"CertificateArn": arn}
 
 
 def replace_boto3():

@@ -118,8 +118,7 @@ class DestinationProgram:
             if device is None or not (device.acmesh_hook and device.limitations):
                 raise
             raise DestinationProgramFailed(
-                f"{error} (check that the certificate's settings respect this limitation of {device.name}: "
-                f"{device.limitations})",
+                f"{error} (check the limits of {device.name}: {device.limitations})",
                 error.cause,
                 error.program_state,
             ) from None

@@ -78,6 +78,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     program: str = ""
     acmesh_hook: str = ""
     side_effects: str = ""  # completes "Each delivery …"; for an acme.sh hook, from reading the hook's source
+    next_step: str = ""  # printed after the setup; a template for the state that the program saves
     env: Mapping[str, str] = {}
     login_url: str = ""  # a template for the ssh:// or https:// server whose key the user confirms
     apply_within: str = ""  # how long `check` may show the previous certificate after a delivery

@@ -143,7 +143,7 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         first, second = build_program_input("www.example.test"), build_program_input("www.example.test")
         assert "under a new ARN" in (await run_destination_program(tmp_path, acm, "preview", first, **env))["would"]
         assert "not been imported" in (await run_destination_program(tmp_path, acm, "verify", first, **env))["error"]
-        assert await run_destination_program(tmp_path, acm, "deploy", first, **env) == {}
+        imported = await run_destination_program(tmp_path, acm, "deploy", first, **env)
         assert await run_destination_program(tmp_path, acm, "verify", first, **env) == {}
         second = {**second, "domain": "shop.example.test", "names": ["shop.example.test", "www.example.test"]}
         assert (
@@ -151,7 +151,8 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
             in (await run_destination_program(tmp_path, acm, "verify", second, **env))["error"]
         )
         arn = (await run_destination_program(tmp_path, acm, "preview", second, **env))["would"].split()[2].rstrip(",")
-        assert await run_destination_program(tmp_path, acm, "deploy", second, **env) == {}
+        assert await run_destination_program(tmp_path, acm, "deploy", second, **env) == imported
+        assert imported == {"state": {"arn": arn}}
         env["ACM_ARN"] = arn  # moto forgets the tags of what it replaces, unlike the real one
         answer = await run_destination_program(tmp_path, acm, "deploy", {**second, "key_type": "rsa4096"}, **env)
         assert ("AWS can't change that" in answer["error"], answer["cause"]) == (True, "credentials")

@@ -11,10 +11,12 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.config.destination_checks import find_catalogue_entry
 from acme_manager.agent.config.model import AgentConfig, Destination
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.program import PROGRAMS_NEEDING_LIBRARIES, DestinationProgramFailed
 from acme_manager.agent.destinations.results import DestinationStatus
+from acme_manager.agent.destinations.targets import get_target
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
@@ -71,7 +73,7 @@ class DestinationPlan:
         interruption.check()
         with self.draft.open_for_trial() as destination:
             try:
-                status = trio.run(self._deliver, destination)
+                status, program_state = trio.run(self._deliver, destination)
             except DestinationProgramFailed as error:
                 raise Conflict(
                     f"the delivery to {destination.name} failed: {error}\nThe destination and its login were not saved."
@@ -81,9 +83,11 @@ class DestinationPlan:
         setup = UnfinishedSetup.load(places)  # a retry with other answers has to replace this destination
         replace(setup, answers={**setup.answers, NAME.flag: destination.name}).save(places)
         self.host.run_agent_once()  # reports the destination to the server
-        return _describe_result(status)
+        result = _describe_result(status)
+        return attrs.evolve(result, lines=[*result.lines, *_describe_next_step(destination, program_state)])
 
-    async def _deliver(self, destination: Destination) -> DestinationStatus:
+    async def _deliver(self, destination: Destination) -> tuple[DestinationStatus, object]:
+        """Return the result of a delivery, and the state that the destination's program has saved."""
         runner = self.host.create_agent_runner()
         config = runner.load_config().config
         state_file = await open_state_file(config.common)
@@ -91,7 +95,8 @@ class DestinationPlan:
             config = complete_install_entries(config, state_file.entries, {})
             context = RunContext(config, server_client, state_file, runner.metrics, runner.clock)
             configured = config.certificates_by_identity[self.identity]
-            return await runner.create_delivery_pass(context).deliver_to_new_destination(configured, destination)
+            status = await runner.create_delivery_pass(context).deliver_to_new_destination(configured, destination)
+            return status, get_target(context.state, destination, configured).program_state
 
 
 def plan_destination(request: TargetRequest) -> DestinationPlan:
@@ -179,7 +184,14 @@ def _describe_plan(request: TargetRequest, config: AgentConfig, draft: Destinati
     lines += [f"Keep {file}, because each renewal needs that file." for file in local_files if file]
     if target.limitations:
         lines.append(f"Limits of this target: {target.limitations}.")
-    return lines
+    return [*lines, *target.warnings]
+
+
+def _describe_next_step(destination: Destination, program_state: object) -> Sequence[str]:
+    target = find_catalogue_entry(destination)
+    if target and target.next_step and isinstance(program_state, Mapping):
+        return [fill_template(target.next_step, program_state)]
+    return []
 
 
 def _describe_result(status: DestinationStatus) -> TargetResult:
