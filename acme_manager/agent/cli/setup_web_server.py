@@ -169,8 +169,9 @@ def _format_question(plan: HostSetupPlan, server: WebServerDriver) -> str:
 def _describe_manual_steps(plan: HostSetupPlan) -> Iterator[str]:
     assert plan.server is not None
     kind = plan.server.kind
-    yield f"\nTo configure {kind.name} yourself, use these lines in the name's TLS site, or in its template:"
-    yield indent(plan.server.certificate_lines.format(*plan.certificate.paths), "    ")
+    yield f"\nTo configure {kind.name} yourself, edit its configuration, or the template that generates it."
+    yield f"{kind.instruction}:"
+    yield indent(kind.lines.format(*plan.certificate.paths), "    ")
     yield f"Then reload {kind.name}, and verify the result with `sudo acme-manager-client status`."
     yield f"If you remove the cause instead, run `{RETRY_COMMAND}`."
     yield f"If this host needs no site for these names, run `{RETRY_COMMAND} -web-server={NO_WEB_SERVER}`."

@@ -22,7 +22,8 @@ ECDSA = "ECDSA"
 _KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: RSA, Key.RSASSA_PSS: RSA, Key.EC_PUBLIC_KEY: ECDSA}
 _MISSING_CHAIN_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Use the certificate file in certificate_dir, "
-    "which includes the chain with `bundle: true`, and reload the service"
+    "which includes the chain with `bundle: true`, remove any separate chain file such as Apache's "
+    "SSLCertificateChainFile, and reload the service"
 )
 _CHAIN_NOT_INSTALLED_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. The installed files lack that CA certificate "

@@ -26,42 +26,38 @@ class WebServerSnippet(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    where: str
-    lines: str
+    instruction: str  # what a user does with `lines`
+    lines: str  # without a port, which may be the reason for the manual edit
     files: tuple[str, ...] = (".fullchain.pem", ".key")
-    service: str
     more: dict[str, object] = msgspec.field(default_factory=lambda: {"formats": ["fullchain"]})
     common: dict[str, object] = {}
-    note: str = ""
 
 
 NGINX = WebServerSnippet(
     name="nginx",
-    where="the server block in /etc/nginx",
-    lines="listen 443 ssl;\nlisten [::]:443 ssl; # leave this out if the host has no IPv6\n"
-    "ssl_certificate {0};\nssl_certificate_key {1};",
-    service="nginx",
+    instruction="Put these lines into the name's `server` block for TLS, in place of its certificate and key",
+    lines="ssl_certificate {0};\nssl_certificate_key {1};",
 )
 APACHE = WebServerSnippet(
     name="Apache",
-    where="the <VirtualHost *:443> in /etc/apache2",
+    instruction="Enable mod_ssl with `a2enmod ssl`, or on Red Hat, `dnf install mod_ssl`.\n"
+    "Remove SSLCertificateChainFile from the name's <VirtualHost> for TLS, or Apache sends the old chain.\n"
+    "If that directive is set globally, move it into the other virtual hosts that need it.\n"
+    "Put these lines into the name's virtual host, in place of its certificate and key",
     lines="SSLEngine on\nSSLCertificateFile {0}\nSSLCertificateKeyFile {1}",
-    service="apache2",
-    note="On Red Hat systems, the configuration directory is /etc/httpd and the service is httpd.",
 )
 HAPROXY = WebServerSnippet(
     name="HAProxy",
-    where="the frontend in /etc/haproxy/haproxy.cfg",
-    lines="bind :::443 v4v6 ssl crt {0} # if the host has no IPv6, :443 instead of :::443 v4v6",
+    instruction="With a crt-list or crt-store, put the file below there, in place of the name's certificate.\n"
+    "Otherwise, put this option into the `bind` line with `ssl`, in place of the name's `crt` option",
+    lines="crt {0}",  # a comment here would disable the options after it, such as `verify required`
     files=(".combined.pem",),
-    service="haproxy",
     more={"formats": ["combined"]},
 )
 CADDY = WebServerSnippet(
     name="Caddy",
-    where="the site in /etc/caddy/Caddyfile",
+    instruction="Put this line into the name's site, in place of any `tls` line. Keep a block that follows `tls`",
     lines="tls {0} {1}",
-    service="caddy",
     more={"formats": ["fullchain"], "owner": "caddy"},
     common={"certificate_dir_perm": "0711"},
 )

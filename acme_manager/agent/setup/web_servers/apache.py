@@ -283,7 +283,6 @@ def _get_ssl_module_to_enable() -> str:
 
 WEB_SERVER = WebServerDriver(
     kind=APACHE,
-    certificate_lines=f"# Needs mod_ssl: run `a2enmod ssl`, or on Red Hat, `dnf install mod_ssl`\n{APACHE.lines}",
     program="apachectl",
     process_names=["apache2", "httpd"],
     test_command=CONFIG_TEST_COMMANDS["apache"],

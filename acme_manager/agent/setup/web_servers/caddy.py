@@ -127,7 +127,6 @@ def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterat
 
 WEB_SERVER = WebServerDriver(
     kind=CADDY,
-    certificate_lines=CADDY.lines,
     program="caddy",
     process_names=["caddy"],
     test_command=CONFIG_TEST_COMMANDS["caddy"],

@@ -133,7 +133,6 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     kind: WebServerSnippet
-    certificate_lines: str  # for the user to add; without a port, which may be the reason for the manual edit
     program: str
     process_names: Sequence[str]
     test_command: Sequence[str]

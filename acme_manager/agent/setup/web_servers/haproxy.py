@@ -338,7 +338,6 @@ def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:
 
 WEB_SERVER = WebServerDriver(
     kind=HAPROXY,
-    certificate_lines="crt {0}  # in the `bind` line; with a crt-list or crt-store, put the file there instead",
     program="haproxy",
     process_names=["haproxy"],
     test_command=CONFIG_TEST_COMMANDS["haproxy"],

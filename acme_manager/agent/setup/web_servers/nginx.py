@@ -309,7 +309,6 @@ def _derive_tls_listen_lines(site: EditableSite, hosts: Sequence[str]) -> Sequen
 
 WEB_SERVER = WebServerDriver(
     kind=NGINX,
-    certificate_lines="ssl_certificate {0};\nssl_certificate_key {1};",
     program="nginx",
     process_names=["nginx"],
     test_command=CONFIG_TEST_COMMANDS["nginx"],
