@@ -18,6 +18,7 @@ from acme_manager.agent.phases.prepared_run import PreparedRun
 from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import AgentState, DeliveryStage, DestinationDeliveryState
+from acme_manager.agent.steps.installer import rotates_keys
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import DeploymentVerificationResult
@@ -237,7 +238,13 @@ def _format_tlsa_records(prepared: PreparedRun, row: StatusRow, addresses: Seque
         names = list_tlsa_record_names(map(parse_identifier, row.names), ports or {SMTP_PORT})
     except InvalidRequest:
         return ()
-    return [f"{row.certificate}: TLSA record for DANE: {name}. IN TLSA {row.tlsa}" for name in names]
+    lines = [f"{row.certificate}: TLSA record for DANE: {name}. IN TLSA {row.tlsa}" for name in names]
+    if lines and not keeps_key and (server_certificate is None or rotates_keys(configured, server_certificate)):
+        lines.append(
+            f"{row.certificate}: a renewal with a new key invalidates this TLSA record, and DANE senders then refuse "
+            "to deliver mail. Before you publish the record, set 'key_renewal: keep' in the certificate's entry"
+        )
+    return lines
 
 
 def _probe_result_to_status_code(result: TlsProbeResult) -> str:

@@ -182,7 +182,7 @@ class CertificateInstaller:
             self.context.certificate_files(step.identity).install,
             bundle=metadata.bundle,
             previous_certificate=expected_certificate,
-            agent_key=AgentKey(rotates=_rotates_keys(step.configured, metadata)),
+            agent_key=AgentKey(rotates=rotates_keys(step.configured, metadata)),
         )
         files = await self.change_files_and_queue_hooks(step, partial(install, parts, self.context.clock.now()))
         if files:
@@ -258,7 +258,7 @@ class CertificateInstaller:
         await self.context.state_file.set_entry(step.identity, entry)
 
 
-def _rotates_keys(configured: ConfiguredCertificate | None, metadata: Certificate) -> bool:
+def rotates_keys(configured: ConfiguredCertificate | None, metadata: Certificate) -> bool:
     """Return True if the certificate gets new keys routinely, so that nothing can depend on an earlier key."""
     if configured is not None and configured.key_renewal in {KeyRenewal.KEEP, KeyRenewal.RENEW}:
         return configured.key_renewal is KeyRenewal.RENEW

@@ -115,8 +115,6 @@ async def test_printed_lines_serve_the_certificate_with_its_own_chain(tmp_path: 
         await issue_new_certificate(server, "printed", [NAME], exists=False)
         for program, site in SITES.items():
             with case(program):
-                await run(
-                    host,
-                    f"rm -rf /etc/acme-manager /var/lib/acme-manager-client; mkdir /etc/acme-manager; hostname {program}",
-                )
+                await run(host, "rm -rf /etc/acme-manager /var/lib/acme-manager-client; mkdir /etc/acme-manager")
+                await run(host, f"hostname {program}")
                 await follow_printed_steps(server, host, site)

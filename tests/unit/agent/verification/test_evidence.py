@@ -346,6 +346,18 @@ async def test_hook_without_effect_is_repeated_until_the_site_serves_the_certifi
     assert log.read_text().count("ran") == 2
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("key_renewal", ["renew", "keep"])
+async def test_tlsa_record_has_a_warning_if_renewals_replace_the_key(machine: Machine, capsys, key_renewal) -> None:
+    await machine.start_services()
+    machine.answers["127.0.0.1", 25] = [machine.installed]
+    machine.host.configure(WWW | {"key_renewal": key_renewal, "check": "127.0.0.1:25/smtp"})
+    await AgentSubcommands(runner=machine.host.runner()).run("status", ())
+    output = capsys.readouterr().out
+    assert "_25._tcp.www.example.com" in output
+    assert ("invalidates this TLSA record" in output) == (key_renewal == "renew")
+
+
 async def test_report_and_tlsa_record_have_the_port_of_a_verified_site(machine: Machine, capsys) -> None:
     await machine.start_services()
     assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:443"
