@@ -384,3 +384,24 @@ async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answ
     assert (fault["code"], list(fault["sites"])) == ("wrong_certificate", ["www.example.com"])
     machine.answers[WEB] = [machine.installed]
     assert await machine.verify() == "deployed"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("settings", "repeated_hooks"),
+    [({"check": "127.0.0.1:5349"}, ["export"]), ({"service": "daemon"}, ["export"]), ({}, [])],
+)
+async def test_outdated_port_repeats_only_its_own_hook(machine: Machine, monkeypatch, settings, repeated_hooks) -> None:
+    run_command = AsyncMock(return_value="")
+    monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)
+    machine.web_program = "nginx"
+    await machine.start_services()
+    entry = {**WWW, "post_cmd_run": "systemctl reload nginx"}
+    export = {"folder": f"{machine.host.folder}/turn", "post_cmd_run": "export", **settings}
+    machine.host.configure({**entry, "exports": [export]}, cmd_enabled=True)
+    await machine.renew_and_reload_web()
+    run_command.reset_mock()
+    assert await machine.verify(minutes_later=60) == "failure"
+    machine.host.configure(entry, cmd_enabled=True)  # the removed service keeps running
+    assert [await machine.verify(minutes_later=60) for _ in range(2)] == ["failure"] * 2
+    assert [call.args[0].text for call in run_command.call_args_list] == repeated_hooks
