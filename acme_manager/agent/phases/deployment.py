@@ -78,6 +78,9 @@ class ServiceDeployer:
         """Verify the services if a hook is about to be repeated, because the last attempt may have worked meanwhile."""
         due = select_due_deployments(self._deployments, self._context.unix_now, forced=self._context.forced)
         if any(self._deployments[key].depends_on_verification and self._hooks.has_command(key) for key in due):
+            for key, service in self._hooks.services.items():
+                if service.export and self._hooks.has_hooks_left(key):
+                    self._unloaded_exports[key] = service.export
             await self._verify_and_record({})
 
     async def write_and_reload(self) -> None:
@@ -104,7 +107,6 @@ class ServiceDeployer:
             if deployment is None or deployment.depends_on_verification:
                 wait_seconds[request.key] = request.wait_seconds
         verification = await self._verify_and_record(wait_seconds)
-        await self._mark_loaded_exports()
         problems = []
         hook_retries: dict[str, list[str]] = {}
         for key, schedule in self._describe_retry_times().items():
@@ -211,6 +213,7 @@ class ServiceDeployer:
         await self._hooks.save_deployments(
             update_deployments_after_verification(self._deployments, faults, serving_other)
         )
+        await self._mark_loaded_exports()
         return verification
 
     def _describe_retry_times(self) -> Mapping[str, str]:
