@@ -22,7 +22,13 @@ class CrlCa:
         return self._ca.cert_pem.bytes().decode()
 
     def crl(
-        self, at: datetime, serials: Iterable[int] = (), *, lifetime: timedelta = timedelta(days=14), number: int = 0
+        self,
+        at: datetime,
+        serials: Iterable[int] = (),
+        *,
+        lifetime: timedelta = timedelta(days=14),
+        number: int = 0,
+        has_key_id: bool = True,
     ) -> str:
         """Return a CRL in PEM. By default its number is one more than that of the last CRL."""
         self._last_number = number or self._last_number + 1
@@ -36,5 +42,6 @@ class CrlCa:
         )
         builder = builder.add_extension(x509.CRLNumber(self._last_number), critical=False)
         key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
-        builder = builder.add_extension(key_id, critical=False)
+        if has_key_id:
+            builder = builder.add_extension(key_id, critical=False)
         return builder.sign(key, SHA256()).public_bytes(Encoding.PEM).decode()

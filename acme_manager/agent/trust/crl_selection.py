@@ -31,6 +31,10 @@ _MAX_CLOCK_WAIT_SECONDS = 5.0  # a run waits out a smaller clock difference
 _MAX_SERIALS_PER_QUERY = 10_000
 _MAX_SERIALS_IN_MESSAGE = 3
 _EXPIRY_TOLERANCE = timedelta(minutes=1)
+_UNRESTORED_ADVICE = (
+    "the agent asks the server again at the next run. If the CA is offline, import its latest CRL on the server with "
+    "`acme-manager-server storage ca-signed FILE`"
+)
 _ROUTE_MISSING = frozenset({httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED})
 
 
@@ -83,7 +87,8 @@ class CrlSelector:
     async def _restore_revocations(self, offered: BundledCrl) -> bool:
         """Report revocations that a CRL lacks. Returns True if the server was asked to revoke them again."""
         dropped = await trio.to_thread.run_sync(self._find_dropped_serials, offered)
-        if not dropped:
+        installed = self._find_replaced_crl(offered)
+        if installed is None or not dropped:
             return False
         signer = offered.signer
         try:
@@ -97,23 +102,22 @@ class CrlSelector:
                 issuer=self.issuer,
                 count=len(dropped),
             )
-            self._droppable[signer] = await self.server_client.restore_revocations(
-                self.issuer, self.installed[signer].pem
-            )
+            self._droppable[signer] = await self.server_client.restore_revocations(self.issuer, installed.pem)
         except (ServerUnavailable, ServerRejectedRequest) as error:
             if isinstance(error, ServerRejectedRequest) and error.status in _ROUTE_MISSING:
-                self._judge_dropped_serials_by_crl_number(offered, dropped)
+                self._judge_dropped_serials_by_crl_number(offered, installed, dropped)
             else:
                 self._restore_errors[signer] = str(error)
             return False
         return True
 
-    def _judge_dropped_serials_by_crl_number(self, offered: BundledCrl, dropped: Set[int]) -> None:
+    def _judge_dropped_serials_by_crl_number(
+        self, offered: BundledCrl, installed: BundledCrl, dropped: Set[int]
+    ) -> None:
         """Judge by the CRL number, since a server of an earlier release can't say which certificates have expired.
 
         The number grows when the CA removes expired entries, and falls back when the CA is restored.
         """
-        installed = self.installed[offered.signer]
         if offered.number is None or installed.number is None or offered.number > installed.number:
             self._droppable[offered.signer] = dropped
         else:
@@ -128,7 +132,7 @@ class CrlSelector:
         chosen = list[BundledCrl]()
         problems = list[str]()
         for crl in offered:
-            installed = self.installed.get(crl.signer)
+            installed = self._find_replaced_crl(crl)
             if installed is not None and _is_equivalent_crl(installed, crl):
                 chosen.append(installed)
                 continue
@@ -143,10 +147,10 @@ class CrlSelector:
             problems.append(problem)
             if installed is not None:
                 chosen.append(installed)
-        offered_signers = {crl.signer for crl in offered}
+        replaced_crls = set(map(self._find_replaced_crl, offered))
         is_offer_outdated = any(map(self._explain_if_expired, offered))
         for signer, installed in self.installed.items():
-            if signer in offered_signers:
+            if installed in replaced_crls:
                 continue
             if self.has_lost_root or is_offer_outdated:
                 chosen.append(installed)
@@ -160,6 +164,11 @@ class CrlSelector:
             return CrlSelection(problems=problems)
         return CrlSelection(crls=chosen, problems=problems)
 
+    def _find_replaced_crl(self, offered: BundledCrl) -> BundledCrl | None:
+        """Return the installed CRL of the same CA, even if only one of the two CRLs has a key ID."""
+        matching = (crl for signer, crl in self.installed.items() if signer.matches(offered.signer))
+        return self.installed.get(offered.signer) or next(matching, None)
+
     def _is_signed_by_a_root(self, crl: BundledCrl) -> bool:
         candidates = (root for root in self.roots if root.subject == crl.parsed.issuer)
         keys = (cast("CertificateIssuerPublicKeyTypes", root.public_key()) for root in candidates)
@@ -169,7 +178,7 @@ class CrlSelector:
         now = self.clock.now()
         if offered.next_update is None or offered.next_update > now:
             return ""
-        installed = self.installed.get(offered.signer)
+        installed = self._find_replaced_crl(offered)
         # The CRL of an unknown CA may take the place of any installed CRL.
         replaced = self.installed.values() if installed is None else [installed]
         if all(is_expired(crl.next_update, now) for crl in replaced):
@@ -200,7 +209,7 @@ class CrlSelector:
         if not missing:
             return ""
         serials = ", ".join(f"{serial:x}" for serial in sorted(missing)[:_MAX_SERIALS_IN_MESSAGE])
-        reason = self._restore_errors.get(offered.signer, "the agent asks the server again at the next run")
+        reason = self._restore_errors.get(offered.signer, _UNRESTORED_ADVICE)
         return (
             f"the new CRL of '{offered.signer.name}' was not installed: it lacks {len(missing):,} of the revocations "
             f"in the installed CRL (for example serial {serials}). The server has not restored these revocations: "
@@ -208,7 +217,7 @@ class CrlSelector:
         )
 
     def _find_dropped_serials(self, offered: BundledCrl) -> set[int]:
-        installed = self.installed.get(offered.signer)
+        installed = self._find_replaced_crl(offered)
         if installed is None or installed.pem == offered.pem:
             return set()
         return installed.read_revoked_serials() - offered.read_revoked_serials()

@@ -36,7 +36,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, read_revoked_serials
-from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, BundledCrl, extract_crls
 from acme_manager.domain.private_ca.crl_location import build_crl_distribution_points
 
 INTERMEDIATE_ACTIVATION_DELAY = timedelta(days=7)
@@ -255,29 +255,21 @@ def _find_path_to_offline_root(
         if ca not in revoked_serials:
             raise InvalidRequest(
                 f"the file lacks the CRL of '{ca.subject.rfc4514_string()}', without which services that check "
-                "revocation refuse all clients: create that CRL with 'openssl ca -gencrl', and add it to the file"
+                "revocation refuse all clients: create that CRL from the CA's own database, and add it to the file"
             )
     return verdict.path
 
 
 def merge_root_crls(bundle: str, crls_pem: str) -> str:
     """Return the bundle with the last CRL of each offline root. Raises InvalidRequest."""
-    latest = list[tuple[x509.Name, bytes | None, str]]()
+    latest = list[BundledCrl]()
     try:
-        for pem in CRL_PEM_BLOCK.findall(bundle + crls_pem):
-            crl = x509.load_pem_x509_crl(pem.encode())
-            key_ids = (getattr(extension.value, "key_identifier", None) for extension in crl.extensions)
-            key_id = next(filter(None, key_ids), None)
-            # A CRL replaces earlier CRLs of the same issuer, unless both have key IDs and these differ.
-            latest = [
-                (issuer, earlier_key_id, earlier_pem)
-                for issuer, earlier_key_id, earlier_pem in latest
-                if issuer != crl.issuer or (earlier_key_id != key_id and earlier_key_id and key_id)
-            ]
-            latest.append((crl.issuer, key_id, pem))
+        for crl in extract_crls(bundle + crls_pem):
+            latest = [earlier for earlier in latest if not earlier.signer.matches(crl.signer)]
+            latest.append(crl)
     except ValueError as error:
         raise InvalidRequest(f"a CRL in the file can't be read: {error}. Export the CRL again in PEM format") from error
-    return "".join(pem for _, _, pem in latest) + CRL_PEM_BLOCK.sub("", bundle)
+    return "".join(crl.pem for crl in latest) + CRL_PEM_BLOCK.sub("", bundle)
 
 
 def _build_ca_subject(kind: str, key_id: x509.SubjectKeyIdentifier) -> x509.Name:

@@ -18,6 +18,11 @@ class CrlSigner(NamedTuple):
     name: str
     key_id: str
 
+    def matches(self, other: CrlSigner) -> bool:
+        """Return True if one signer's CRL replaces the other's. Without a key ID, the name decides."""
+        have_different_keys = self.key_id and other.key_id and self.key_id != other.key_id
+        return self.name == other.name and not have_different_keys
+
 
 @attrs.frozen(kw_only=True, eq=False)
 class BundledCrl:
@@ -49,6 +54,11 @@ def parse_crl_bundle(text: str) -> list[BundledCrl]:
     if len(blocks) != text.count("-----BEGIN"):
         raise ValueError("a PEM block is truncated or is not a CRL")
     return [_parse_crl(block) for block in blocks]
+
+
+def extract_crls(text: str) -> list[BundledCrl]:
+    """Return the CRLs of a PEM text that may also have certificates and keys. Raises ValueError."""
+    return [_parse_crl(block) for block in CRL_PEM_BLOCK.findall(text)]
 
 
 def _parse_crl(pem: str) -> BundledCrl:

@@ -5,7 +5,7 @@ A root is installed on every host and lasts for decades, so a defect has to be f
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from datetime import datetime
 from typing import TypeVar
 
@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.client_validation import is_self_issued
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
-from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, BundledCrl, parse_crl_bundle
+from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
 from acme_manager.domain.times import format_utc_time
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -33,7 +33,7 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
     """
     try:
         certificates = x509.load_pem_x509_certificates(signed.encode()) if "BEGIN CERTIFICATE" in signed else []
-        crls = parse_crl_bundle("".join(CRL_PEM_BLOCK.findall(signed)))
+        crls = extract_crls(signed)
         known_roots = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
         errors = [error for certificate in certificates for error in _find_ca_certificate_errors(certificate, now)]
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
@@ -50,6 +50,46 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
     if errors:
         raise InvalidRequest("; ".join(errors))
     return warnings
+
+
+def check_dropped_revocations(bundle: str, updated_bundle: str, confirmed: Set[int], now: datetime) -> set[int]:
+    """Return the serial numbers that the CRLs of `bundle` list, and their successors in `updated_bundle` lack.
+
+    Raises InvalidRequest unless each of these certificates is an expired CA of the bundle, or is `confirmed` by the
+    administrator. A CRL has no expiry dates, and the server has none of the offline CA's other certificates.
+    """
+    cas = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
+    expired = {(ca.issuer, ca.serial_number) for ca in cas if ca.not_valid_after_utc <= now}
+    new_crls = extract_crls(updated_bundle)
+    dropped = set[int]()
+    unconfirmed = set[int]()
+    ca_names = []
+    for crl in extract_crls(bundle):
+        kept = (new_crl.read_revoked_serials() for new_crl in new_crls if new_crl.signer.matches(crl.signer))
+        missing = crl.read_revoked_serials().difference(*kept)
+        dropped |= missing
+        possibly_valid = {serial for serial in missing - confirmed if (crl.parsed.issuer, serial) not in expired}
+        if possibly_valid:
+            unconfirmed |= possibly_valid
+            ca_names.append(f"'{crl.signer.name}'")
+    if unconfirmed:
+        raise InvalidRequest(
+            f"the new CRL of {' and '.join(ca_names)} lacks revocations of the current CRL, so services would accept "
+            f"the certificates with these serial numbers again: {format_serials(unconfirmed)}. Create the CRL with "
+            "the tool and the database that made the current CRL. If these certificates have expired, or are meant "
+            "to be valid again, list their serial numbers in -drop-revocations"
+        )
+    if confirmed - dropped:
+        raise InvalidRequest(
+            f"the file drops no revocation with these serial numbers: {format_serials(confirmed - dropped)}. Remove "
+            "these numbers from -drop-revocations"
+        )
+    return dropped
+
+
+def format_serials(serials: Set[int]) -> str:
+    """Return serial numbers in the format of `-drop-revocations`."""
+    return ",".join(f"{serial:02X}" for serial in sorted(serials))
 
 
 def _find_ca_certificate_errors(certificate: x509.Certificate, now: datetime) -> Iterator[str]:
@@ -109,8 +149,9 @@ def _find_crl_warnings(crl: BundledCrl, now: datetime) -> Iterator[str]:
     name = f"the CRL of '{crl.signer.name}'"
     if crl.number is None or not crl.signer.key_id:
         yield (
-            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires: create the next CRL "
-            "with the openssl commands in the manual"
+            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires: for the next CRL, "
+            "turn on both extensions in the CA's existing configuration. Keep the CA's database, which has the "
+            "revocations"
         )
     if crl.this_update > now:
         yield (

@@ -83,12 +83,17 @@ _STORAGE_COMMAND = CliCommand(
             "FILE",
             "intermediate.csr",
         ),
-        _define_storage_command(
-            "ca-signed",
-            "Import an intermediate certificate or a CRL signed by your own root CA.",
-            "FILE contains the intermediate, the root certificate and the root's CRL, or only a new CRL.",
-            "FILE",
-            "signed.pem",
+        CliCommand(
+            name="ca-signed",
+            summary="Import an intermediate certificate or a CRL signed by your own root CA.",
+            details="FILE contains the intermediate, the root certificate and the root's CRL, or only a new CRL.",
+            arguments="FILE",
+            min_arguments=1,
+            max_arguments=1,
+            examples=("signed.pem",),
+            flags_class="acme_manager.server.cli.data.storage_flags:CaImportFlags",
+            shown_flags=(*_NODE_FLAGS, "dry-run", "drop-revocations"),
+            manual_page="certificates/offline-root.md",
         ),
         _define_storage_command(
             "reset",

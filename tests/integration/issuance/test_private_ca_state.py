@@ -182,6 +182,26 @@ async def test_next_leader_builds_the_crl_that_an_interrupted_import_has_left_ou
             assert (await node.trust()).json()["revoked"] == crls
 
 
+async def test_agents_may_drop_only_the_confirmed_revocations_of_an_offline_root(tmp_path):
+    root = make_ca("Root")
+    async with open_node(tmp_path, built_in=True) as (_, node):
+        base = node.api.harness.base
+        await sign_offline(node, "First", root)
+        await node.set_up_engine()
+        installed_crl = root.sign_crl(1, 2)  # the server lacks this CRL, as after a restore
+
+        async def list_droppable_serials():
+            result = await node.api.services.private_cas.restore_revocations(CLIENT_ISSUER, installed_crl)
+            return set(result.droppable)
+
+        assert await list_droppable_serials() == set()
+        for crl, confirmed in ((root.sign_crl(1), set()), (root.sign_crl(), {1})):
+            await import_from_offline_root(
+                base.storage, base.certificate_prefix, crl, base.clock.now(), confirmed_serials=confirmed
+            )
+        assert await list_droppable_serials() == {1}
+
+
 async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
     now = SystemClock().now()
     root = make_ca("Root")

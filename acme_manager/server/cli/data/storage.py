@@ -39,8 +39,9 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, to_pem
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.private_ca.offline_root import format_serials
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.server.cli.data.storage_flags import DryRunFlags
+from acme_manager.server.cli.data.storage_flags import CaImportFlags, DryRunFlags
 from acme_manager.server.cli.data.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write
 from acme_manager.server.embedded_storage import administration, snapshots
@@ -80,16 +81,15 @@ from acme_manager.server.services.runtime.storage import must_start_embedded_sto
 from acme_manager.server.services.runtime.storage_node import build_storage_node
 
 PROGRAM = "acme-manager-server storage"
+_FLAGS_CLASSES: Mapping[str, type[Flags]] = {"status": StatusFlags, "ca-signed": CaImportFlags}
 _LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS = 60.0
 _WRITE_AFTER_RESTORE_TIMEOUT_SECONDS = 40.0
 
 
 def main(words: Sequence[str]) -> int:
     """Run a storage command and return its exit code. `words` must already be validated against the command."""
-    (action, *arguments), flag_words = split_arguments_and_flags(StatusFlags, words)
-    flags = INSTALLED_SERVER.parse_flags_with_defaults(
-        StatusFlags if action == "status" else DryRunFlags, PROGRAM, flag_words
-    )
+    (action, *arguments), flag_words = split_arguments_and_flags(CaImportFlags, words)
+    flags = INSTALLED_SERVER.parse_flags_with_defaults(_FLAGS_CLASSES.get(action, DryRunFlags), PROGRAM, flag_words)
     return run_and_print_errors(lambda: trio.run(_run_storage_command, action, arguments, flags))
 
 
@@ -431,8 +431,9 @@ async def _write_intermediate_csr(config: Config, flags: DryRunFlags, target: st
     )
 
 
-async def _import_signed_intermediate(config: Config, flags: DryRunFlags, source: str) -> None:
+async def _import_signed_intermediate(config: Config, flags: CaImportFlags, source: str) -> None:
     """Import the intermediate certificate or CRL that an external root CA has signed."""
+    confirmed_serials = flags.parse_confirmed_serials()
     file = Path(source)
     with open_seekable_as_invoker(file) as signed_file:
         contents = PkiFile(signed_file.read(MAX_FILE_BYTES + 1), name=str(file))
@@ -440,10 +441,13 @@ async def _import_signed_intermediate(config: Config, flags: DryRunFlags, source
     if contents.problems or not pem:
         raise InvalidRequest(f"{file} {contents.explain_missing(PkiObjectKind.CERTIFICATE)}")
     if flags.dry_run:
-        await _print_ca_import(config.vault, contents, pem)
+        await _print_ca_import(config.vault, contents, pem, confirmed_serials)
         return
-    async with _open_storage_for_ca_command(config, "ca-signed", file) as storage:
-        warnings = await import_from_offline_root(storage, config.vault.certificate_prefix, pem, SystemClock().now())
+    detail = f"dropped revocations: {format_serials(confirmed_serials)}" if confirmed_serials else ""
+    async with _open_storage_for_ca_command(config, "ca-signed", file, detail) as storage:
+        warnings = await import_from_offline_root(
+            storage, config.vault.certificate_prefix, pem, SystemClock().now(), confirmed_serials=confirmed_serials
+        )
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
     print(
@@ -453,11 +457,16 @@ async def _import_signed_intermediate(config: Config, flags: DryRunFlags, source
     )
 
 
-async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str) -> None:
+async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str, confirmed_serials: set[int]) -> None:
     """List what `storage ca-signed` would import. Raises InvalidRequest if the import would be refused."""
     async with open_vault(vault, CollectorRegistry()) as storage:
         warnings = await import_from_offline_root(
-            storage, vault.certificate_prefix, pem, SystemClock().now(), dry_run=True
+            storage,
+            vault.certificate_prefix,
+            pem,
+            SystemClock().now(),
+            confirmed_serials=confirmed_serials,
+            dry_run=True,
         )
     for warning in warnings:
         print(f"Warning: {warning}", file=sys.stderr)
@@ -468,9 +477,11 @@ async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str) -> N
 
 
 @asynccontextmanager
-async def _open_storage_for_ca_command(config: Config, action: str, file: Path) -> AsyncIterator[Storage]:
+async def _open_storage_for_ca_command(
+    config: Config, action: str, file: Path, detail: str = ""
+) -> AsyncIterator[Storage]:
     """Open storage for a private CA command, and record the command in the audit log."""
-    command = AuditedCommand(f"storage {action}", "storage.ca", Ref(kind=ObjectKind.FILE, name=str(file)))
+    command = AuditedCommand(f"storage {action}", "storage.ca", Ref(kind=ObjectKind.FILE, name=str(file)), detail)
     async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
         yield storage
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import attrs
@@ -15,6 +16,7 @@ from acme_manager.common.errors import make_flag_error
 from acme_manager.common.installation.files import ServerInstallationPaths
 
 _SERVER_SETTING_PREFIXES = ("audit.", "check-", "cleanup.cert-", "log.", "ring.", "server.", "storage.")
+_SERIAL_PATTERN = re.compile(r"-?[0-9a-f][0-9a-f:]*", re.IGNORECASE)  # old CAs have issued negative numbers
 _SERVER_SETTINGS = frozenset({"allow-unverified-plugins", "cleanup", "cleanup.interval"})
 
 
@@ -25,6 +27,27 @@ class DryRunFlags(Flags):
     dry_run: bool = flag(
         "dry-run", False, "List what the command would write, overwrite or delete, and change nothing."
     )
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CaImportFlags(DryRunFlags):
+    """The flags of `storage ca-signed`."""
+
+    drop_revocations: str = flag(
+        "drop-revocations",
+        "",
+        "Serial numbers (hex, comma-separated) that the new CRL may lack. Services accept these certificates again, "
+        "unless they have expired.",
+    )
+
+    def parse_confirmed_serials(self) -> set[int]:
+        """Return the serial numbers in `-drop-revocations`. Raises ConfigInvalid."""
+        serials = set()
+        for text in self.drop_revocations.replace(",", " ").split():
+            if not _SERIAL_PATTERN.fullmatch(text):
+                raise make_flag_error("-drop-revocations", f"needs serial numbers in hex, such as 1FA0, not '{text}'")
+            serials.add(int(text.replace(":", ""), 16))
+        return serials
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -199,11 +199,9 @@ class RevocationRecovery:
             signer, this_update, entries = await run_in_thread_if(
                 len(pem) > LARGE_CRL_BYTES, _parse_agent_crl, pem, published
             )
-            if (
-                signer is None
-                or signer.crl is None
-                or signer.certificate.not_valid_after_utc <= self._clock.certainly_passed_time()
-            ):
+            if signer is None or signer.crl is None:  # only an offline CA itself can restore its revocations
+                return RestoredRevocations(droppable=await self.filter_expired_serials(entries.keys()))
+            if signer.certificate.not_valid_after_utc <= self._clock.certainly_passed_time():
                 return RestoredRevocations(droppable=entries.keys())
             missing = entries.keys() - signer.crl.serials
             if this_update + EXPIRED_SERIALS_RETENTION < self._clock.certainly_passed_time():

@@ -208,6 +208,19 @@ async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are
     assert host.text(CRL) == original_crl + updated
 
 
+@pytest.mark.parametrize("had_key_id", [False, True])
+async def test_crl_that_gains_or_loses_its_key_id_must_keep_its_revocations(host, ca, monkeypatch, had_key_id):
+    installed = publish(host, ca, [1], has_key_id=had_key_id)
+    await host.run()
+    mock_restore(monkeypatch, droppable=frozenset(), restore=[frozenset()])
+    publish(host, ca, has_key_id=not had_key_id)
+    await host.run()
+    assert host.text(CRL) == installed
+    complete = publish(host, ca, [1], has_key_id=not had_key_id)
+    assert (await host.run()).exit_code == OK
+    assert host.text(CRL) == complete
+
+
 async def test_with_an_old_server_the_crl_number_distinguishes_restore_from_cleanup(host, ca, monkeypatch):
     installed = publish(host, ca, [1, 2], number=20)
     await host.run()
