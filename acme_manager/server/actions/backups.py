@@ -74,27 +74,26 @@ async def download_backup() -> Response:
             "`backup.admin_downloads: true` in config.yml"
         )
     try:
-        file = await _make_or_find_backup(local)
-        services.backups.wakeup.notify()
-        current_request().set_audit_subject(Ref(kind=ObjectKind.FILE, name=str(file)))
-        if (await file.stat()).st_size > _MAX_DOWNLOAD_BYTES:
-            raise Conflict(
-                f"the backup is larger than {_MAX_DOWNLOAD_BYTES >> 20} MB: copy {file} from the node "
-                f"'{services.instance_id}' instead"
-            )
-        content = await file.read_bytes()
+        name, content = await _make_or_find_backup(local, _MAX_DOWNLOAD_BYTES + 1)
     except OSError as error:
         raise Conflict(f"the backup can't be downloaded: {describe_error_without_errno(error)}") from None
+    current_request().set_audit_subject(Ref(kind=ObjectKind.FILE, name=name))
+    if len(content) > _MAX_DOWNLOAD_BYTES:
+        raise Conflict(
+            f"the backup is larger than {_MAX_DOWNLOAD_BYTES >> 20} MB: copy a daily backup from {local.folder} on the "
+            f"node '{services.instance_id}' instead, or run 'acme-manager-server backup' there"
+        )
     await store_audit_intent("the download of the backup")
-    headers = {"Content-Disposition": f'attachment; filename="{file.name}"', "Cache-Control": "no-store"}
+    headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}
     return Response(content, headers=headers, content_type="application/octet-stream")
 
 
-async def _make_or_find_backup(local: LocalBackups) -> trio.Path:
-    """Return a new backup, or the current daily backup if a new backup takes too long for a request."""
+async def _make_or_find_backup(local: LocalBackups, max_bytes: int) -> tuple[str, bytes]:
+    """Return the name and content of a new backup, or of the current daily backup if a new backup takes too long."""
     with trio.move_on_after(_NEW_BACKUP_TIMEOUT_SECONDS):
-        return trio.Path((await local.back_up()).path)
+        return await local.back_up_for_download(max_bytes)
     current = await local.find_current()
     if current is None:
         raise Conflict("a new backup takes too long for a download: try again after the next daily backup")
-    return trio.Path(current.path)
+    async with await trio.open_file(current.path, "rb") as file:
+        return current.path.name, await file.read(max_bytes)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hmac
 import os
 import secrets
+import tempfile
 from pathlib import Path
+from typing import BinaryIO
 
 import trio
 
@@ -58,9 +60,9 @@ class LocalBackups:
 
     async def back_up_if_due(self) -> BackupFile:
         """Return the current backup, or else make a new backup."""
-        return await self.find_current() or await self.back_up()
+        return await self.find_current() or await self._back_up()
 
-    async def back_up(self) -> BackupFile:
+    async def _back_up(self) -> BackupFile:
         """Make a backup, which replaces an earlier backup of the same day."""
         async with self._lock:
             digest = self._compute_setup_digest(self._count_setup_certificates())
@@ -72,6 +74,16 @@ class LocalBackups:
         """Make a backup that daily backups don't displace."""
         async with self._lock:
             return await self._write_backup(self.upgrade_folder, _KEPT_UPGRADE_DAYS)
+
+    async def back_up_for_download(self, max_bytes: int) -> tuple[str, bytes]:
+        """Return the file name and up to `max_bytes` of a new backup, which is not kept and displaces no backup."""
+        async with self._lock:
+            backup = await self._name_next_backup(self.folder)
+            await trio.to_thread.run_sync(folders.prepare_local_folder, self.folder)
+            with tempfile.TemporaryFile(dir=self.folder) as output:
+                await self._write_content(output, backup)
+                output.seek(0)
+                return backup.path.name, await trio.to_thread.run_sync(output.read, max_bytes)
 
     def _count_setup_certificates(self) -> int:
         return min(len(self._deps.state.certificates), _MAX_CERTIFICATES_DURING_SETUP)
@@ -91,16 +103,19 @@ class LocalBackups:
         identity = await self._make_creator().read_storage_identity()
         return name_new_backup(folder, self._deps.clock.now(), identity.id)
 
-    async def _write_backup(self, folder: Path, kept_days: int) -> BackupFile:
+    async def _write_content(self, output: BinaryIO, backup: BackupFile) -> None:
         config = self._deps.settings.config
         recipients = list(map(parse_recipient_key, config.backup.recipients))
-        backup = await self._name_next_backup(folder)
         header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(backup.made), cluster=backup.cluster)
+        await write_server_backup(output, self._make_creator(), header, config, self._deps.context.flags, recipients)
+
+    async def _write_backup(self, folder: Path, kept_days: int) -> BackupFile:
+        config = self._deps.settings.config
+        backup = await self._name_next_backup(folder)
         await trio.to_thread.run_sync(folders.prepare_local_folder, folder)
         timeout_error = OSError(f"the backup did not finish within {_BACKUP_TIMEOUT_SECONDS:g} s")
         with raise_on_timeout(_BACKUP_TIMEOUT_SECONDS, timeout_error), open_for_atomic_replace(backup.path) as output:
-            flags = self._deps.context.flags
-            await write_server_backup(output, self._make_creator(), header, config, flags, recipients)
+            await self._write_content(output, backup)
             await trio.to_thread.run_sync(os.fsync, output.fileno())  # so that closing doesn't block the event loop
             folders.require_space_for_storage(folder)
         self._audit.record_action(

@@ -22,7 +22,6 @@ class BackupServices:
 
     status: BackupStatus
     local: LocalBackups | None
-    wakeup: WakeupEvent  # makes the scheduler publish and copy a new backup
 
 
 def build_backup_services(
@@ -30,14 +29,14 @@ def build_backup_services(
 ) -> BackupServices:
     """Create the backup services."""
     status = BackupStatus(deps, monitor, dismissed_steps)
-    wakeup = WakeupEvent()
     embedded = deps.settings.config.embedded
     if embedded is None or deps.is_test_copy:
-        return BackupServices(status=status, local=None, wakeup=wakeup)
+        return BackupServices(status=status, local=None)
     local = LocalBackups(deps, embedded, audit)
     scheduler = BackupScheduler(deps, local, status, monitor)
+    wakeup = WakeupEvent()
     deps.tasks.recheck_triggers.append(wakeup)
     workers = deps.tasks.on_every_node
     loop = workers.make_periodic_loop(_CHECK_INTERVAL_SECONDS, "daily backup", scheduler.make_due_backups, wakeup)
     workers.add_loops(deps.tasks.delay_until_state_loaded(loop))
-    return BackupServices(status=status, local=local, wakeup=wakeup)
+    return BackupServices(status=status, local=local)

@@ -295,3 +295,25 @@ async def test_download_needs_the_setting_and_a_stored_audit_entry(open_node, mo
         with monkeypatch.context() as patch:
             patch.setattr(node.api.harness.storage, "put", fail_to_write)
             assert (await download()).status_code == 503
+
+
+async def test_download_leaves_the_daily_backups_unchanged(open_node, monkeypatch):
+    async with open_node() as node, audited(node.api):
+
+        async def download():
+            node.clock.at += timedelta(minutes=1)
+            return await node.api.client.post("/api/v1/backups/download", headers=ADMIN)
+
+        node.configure(admin_downloads=True)
+        [daily] = await node.run_after()
+        files = set(node.local.folder.iterdir())
+        content = await (await download()).get_data()
+        assert pyrage.decrypt(content, SECRET_KEYS)
+        assert await node.run_after() == [daily]
+        assert content != daily.path.read_bytes()
+
+        monkeypatch.setattr("acme_manager.server.actions.backups._NEW_BACKUP_TIMEOUT_SECONDS", 0)
+        assert await (await download()).get_data() == daily.path.read_bytes()
+        monkeypatch.setattr("acme_manager.server.actions.backups._MAX_DOWNLOAD_BYTES", 10)
+        assert (await download()).status_code == 409
+        assert set(node.local.folder.iterdir()) == files
