@@ -344,20 +344,35 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 @group.command("remove", examples="acme-manager host remove web-3 --revoke-tokens")
 @_host_argument
 @click.option("--revoke-tokens", is_flag=True, help="Also revoke the token that the host got at its enrollment.")
+@click.option(
+    "--revoke-shared-tokens", is_flag=True, help="Revoke that token even if other hosts still report with it."
+)
 @confirmation_options
 @click.pass_obj
-def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
+def remove_host(
+    session: Session, name: str, owner: str | None, *, revoke_tokens: bool, revoke_shared_tokens: bool, yes: bool
+) -> None:
     """Remove a host that no longer exists. Its certificates stay.
 
     On a terminal, an administrator is asked whether to revoke the host's token. With --yes, the token stays valid
-    unless you add --revoke-tokens.
+    unless you add --revoke-tokens. A token with which another host still reports, as after renaming or cloning a
+    machine, stays valid unless you add --revoke-shared-tokens.
 
     An administrator can remove a host at any time. If its agent still runs, the host reappears within an hour.
     """
+    revoke_tokens = revoke_tokens or revoke_shared_tokens
     client = session.admin_client if revoke_tokens else session.client
     host = _find_host(client, name, owner)
+    path = build_path("hosts", host["owner"], host["name"])
+    other_hosts = ", ".join(client.get(path).get("shares_token_with", ()))
+    if other_hosts and revoke_tokens and not revoke_shared_tokens:
+        raise InvalidInput(
+            f"{name} shares its token with {other_hosts}, which would get no more renewals",
+            f"Nothing was changed. To remove only {name}, omit --revoke-tokens. To revoke the token anyway, add "
+            "--revoke-shared-tokens.",
+        )
     kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
-    may_ask = client.is_admin and can_prompt() and not (yes or session.is_dry_run)
+    may_ask = client.is_admin and can_prompt() and not (yes or session.is_dry_run or other_hosts)
     question = "Also revoke the host's token, which has access to certificates and private keys?"
     if may_ask and _are_enrollment_tokens(client, kept_token_ids) and ask_yes_or_no(question, default=True):
         revoke_tokens = True
@@ -367,9 +382,14 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
     action = f"Remove the host {format_with_owner(host['name'], host['owner'])}{consequence}"
     objects = _describe_checked_endpoints(client, [host])
     objects += [f"The token {token_id} will not be revoked" for token_id in kept_token_ids]
+    if other_hosts and revoke_tokens:
+        objects.append(f"{other_hosts} will get no more renewals")
     confirm_action(session, action, yes=yes, objects=objects, impacts=impacts)
-    client.delete(build_path("hosts", host["owner"], host["name"]), {"revoke_tokens": revoke_tokens})
+    client.delete(path, {"revoke_tokens": revoke_tokens, "revoke_shared_tokens": revoke_shared_tokens})
     session.print_result({"owner": host["owner"], "name": host["name"]}, f"Removed the host {name}.")
+    if other_hosts and not revoke_tokens:
+        print_note(f"The host's token stays valid, because it is still in use on {other_hosts}.")
+        return
     for token_id in kept_token_ids:
         print_note(
             "The host's token keeps its access to certificates and private keys until it expires or is revoked. "

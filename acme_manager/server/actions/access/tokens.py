@@ -28,7 +28,6 @@ from acme_manager.server.services.access.tokens.validation import (
     reject_view_scope_change,
 )
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
-from acme_manager.server.services.hosts.access.enrollment import is_report_from_host_token
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
 
 
@@ -137,13 +136,11 @@ def add_token_owner_to_audit_entry(token: Token) -> None:
     request.audit_detail = _describe_token_owner(token)
 
 
-async def revoke_tokens_with_audit(
-    tokens: Iterable[Token], expected_versions: Mapping[str, str] | None = None, *, dismiss_hosts: bool = False
-) -> None:
-    """Revoke tokens, each with an entry in the audit log. With `dismiss_hosts`, also remove the tokens' hosts.
+async def revoke_tokens_with_audit(tokens: Iterable[Token], expected_versions: Mapping[str, str] | None = None) -> None:
+    """Revoke tokens, each with an entry in the audit log.
 
-    Other machines with the same host name reappear with their next report. `expected_versions` has the version of each
-    token that the caller has seen, by ID. Raises the token service's revocation errors.
+    `expected_versions` has the version of each token that the caller has seen, by ID. Raises the token service's
+    revocation errors.
     """
     sender = build_audit_sender_fields(current_request(), current_services().cluster)
     listing = current_services().access.tokens.create_path_listing()
@@ -154,13 +151,6 @@ async def revoke_tokens_with_audit(
         current_services().audit.record_action(
             action="token.revoke", subject=token, detail=_describe_token_owner(token), status=200, **sender
         )
-        if dismiss_hosts:
-            registry = current_services().hosts.reports
-            reports = registry.list_reports_sent_with_token(token.id)
-            reports += (report for report in registry.reports_of_host(token.username, token.host) if not report.senders)
-            await current_services().hosts.changes.remove_hosts(
-                [report for report in reports if is_report_from_host_token(report, token)]
-            )
 
 
 def _describe_token_owner(token: Token) -> str:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 
 from acme_manager import __version__
 from acme_manager.common.build import is_older_version
-from acme_manager.common.errors import InvalidRequest, NotFound
+from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.server.http_server.endpoint import build_upgrade_command
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.hosts.access.enrollment import is_report_from_host_token
 
 
 class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +76,45 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
         )
     await current_services().hosts.changes.remove_hosts(host_reports)
     return len(host_reports)
+
+
+def list_other_reporting_hosts(host: str, tokens: Sequence[Token]) -> list[str]:
+    """Return the other hosts that still report with these tokens, such as a clone or the host under its new name."""
+    registry = current_services().hosts.reports
+    names = {
+        report.report.host
+        for token in tokens
+        for report in registry.list_reports_sent_with_token(token.id)
+        if token.id in report.current_senders and not registry.is_offline(report)
+    }
+    return sorted(names - {host})
+
+
+async def revoke_tokens_and_remove_host(
+    host: str,
+    tokens: Sequence[Token],
+    *,
+    revoke_shared_tokens: bool,
+    expected_versions: Mapping[str, str] | None = None,
+) -> None:
+    """Revoke a host's tokens, and remove only that host. Other hosts with these tokens stay listed, as refused.
+
+    Other machines with the same host name reappear with their next report. Raises the token service's revocation
+    errors, and without `revoke_shared_tokens` Conflict if another host still reports with one of the tokens.
+    """
+    hosts = current_services().hosts
+    await hosts.changes.load_reports()
+    other_hosts = list_other_reporting_hosts(host, tokens)
+    if other_hosts and not revoke_shared_tokens:
+        raise Conflict(
+            f"nothing was changed: '{host}' shares its token with {format_truncated_name_list(other_hosts)}, which "
+            f"would get no more renewals. Remove '{host}' from the list without revoking its token, or choose to "
+            "revoke the shared token (in the API: revoke_shared_tokens=true)"
+        )
+    for token in tokens:
+        await revoke_tokens_with_audit([token], expected_versions)
+        reports = hosts.reports.reports_of_host(token.username, host)
+        await hosts.changes.remove_hosts([report for report in reports if is_report_from_host_token(report, token)])
 
 
 def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:

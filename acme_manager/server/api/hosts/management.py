@@ -11,7 +11,7 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.common.build import is_older_version
-from acme_manager.common.errors import NotFound
+from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
@@ -19,7 +19,6 @@ from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
-from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.server.actions.hosts.enrollment import (
     cancel_install_command,
@@ -32,7 +31,9 @@ from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     dismiss_hosts,
     find_enrolled_machines,
+    list_other_reporting_hosts,
     request_redeployment,
+    revoke_tokens_and_remove_host,
 )
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
@@ -85,6 +86,8 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
     - `token_ids`: the tokens with which the host reports.
+    - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
+      administrators get this field, and only for a single host.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
     """
@@ -109,6 +112,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     unmanaged_certificates: list[UnmanagedCertificate]
     manual_steps: list[str]
     crls: list[HostCrlResponse]
+    shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
@@ -124,6 +128,9 @@ class HostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of DELETE `/api/v1/hosts/{owner}/{name}`."""
 
     revoke_tokens: Annotated[bool, Meta(description="Revoke the tokens that the host got at its enrollment")] = False
+    revoke_shared_tokens: Annotated[
+        bool, Meta(description="With `revoke_tokens`: revoke even the tokens with which other hosts still report")
+    ] = False
 
 
 class HostCountResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -234,7 +241,14 @@ async def get_host(owner: str, name: str) -> Response:
     host = current_services().hosts.catalogue.get_host(viewer.read_access, owner, name)
     if host is None:
         raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
-    return json_response(_convert_host(host, current_services().hosts.catalogue.read_newest_agent_version()))
+    hosts = current_services().hosts
+    response = _convert_host(host, hosts.catalogue.read_newest_agent_version())
+    if viewer.admin:
+        reports = hosts.reports.reports_of_host(owner, name)
+        tokens = [token for report in reports for token in hosts.enrollment.find_host_tokens(report)]
+        other_hosts = list_other_reporting_hosts(name, tokens)
+        response = msgspec.structs.replace(response, shares_token_with=other_hosts or msgspec.UNSET)
+    return json_response(response)
 
 
 @routes.delete("/<owner>/<name>")
@@ -242,7 +256,7 @@ async def get_host(owner: str, name: str) -> Response:
     {204: Nothing},
     query=HostRemovalQuery,
     security=ANY_CALLER,
-    problems=_ACTION_PROBLEMS,
+    problems=(*_ACTION_PROBLEMS, 409),
     preview="GET /api/v1/hosts/{owner}/{name}",
 )
 @runs_on_leader("host.dismiss")
@@ -255,12 +269,19 @@ async def remove_host(owner: str, name: str) -> Response:
 
     The host keeps its access until its token is revoked: see `/api/v1/hosts/tokens-without-host`.
     `revoke_tokens=true` requires the admin API key, and works for hosts that were enrolled with the install command.
+    If another host still reports with such a token, the response is 409 unless `revoke_shared_tokens` is true.
     The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host.
     """
     viewer = await require_viewer()
     request = current_request()
-    if parse_query(HostRemovalQuery).revoke_tokens:
-        await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name), dismiss_hosts=True)
+    query = parse_query(HostRemovalQuery)
+    if query.revoke_shared_tokens and not query.revoke_tokens:
+        raise InvalidRequest(
+            "'revoke_shared_tokens' has no effect alone: add revoke_tokens=true", "revoke_shared_tokens"
+        )
+    if query.revoke_tokens:
+        tokens = find_enrolled_machines(viewer, owner, name)
+        await revoke_tokens_and_remove_host(name, tokens, revoke_shared_tokens=query.revoke_shared_tokens)
         request.skip_audit_as_recorded()  # each revoked token has its own audit entry
     else:
         await dismiss_hosts(viewer, owner, name)

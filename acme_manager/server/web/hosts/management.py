@@ -42,7 +42,6 @@ from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import (
     can_open_token_page,
-    revoke_tokens_with_audit,
     token_matches_search,
 )
 from acme_manager.server.actions.hosts.enrollment import (
@@ -56,7 +55,9 @@ from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     dismiss_hosts,
     find_enrolled_machines,
+    list_other_reporting_hosts,
     request_redeployment,
+    revoke_tokens_and_remove_host,
 )
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
@@ -234,6 +235,7 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
         host=host or tokens[0].host,
         owner=tokens[0].username,
         token_id=token_id,
+        other_hosts=list_other_reporting_hosts(host or tokens[0].host, tokens),
         impact=await current_services().impact.analyze_loss_of_tokens("host", host, tokens),
         machines=[EnrolledMachine(token) for token in tokens],
         failure=error,
@@ -252,7 +254,12 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     if not tokens or not all(viewer.can_manage_tokens(token.username) for token in tokens):
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
     form.require_typed_confirmation(form["host"] or tokens[0].username)
-    await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id, dismiss_hosts=True)
+    await revoke_tokens_and_remove_host(
+        form.sent.get("host") or tokens[0].host,
+        tokens,
+        revoke_shared_tokens=form.is_checked("revoke_shared_tokens"),
+        expected_versions=versions_by_token_id,
+    )
     request.skip_audit_as_recorded()  # each revoked token already has its own audit entry
     return redirect_to("hosts", flash="host-removed")
 

@@ -13,6 +13,7 @@ from tests.unit.admin_cli.cli import Cli, build_api, open_cli, work_in_empty_fol
 from tests.unit.server.access.harness import DOMAIN, HOST
 from tests.unit.server.web.access.helpers import configure_common, copyable_texts
 from tests.unit.server.web.browser import Browser, administrator
+from tests.unit.server.web.hosts.enrollment import enroll_machine
 
 
 def find_advised_command(output: str) -> str:
@@ -61,6 +62,24 @@ async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is
         [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
         await cli.run(f"host remove {HOST} {option}")
         assert (token_id in await cli.text("token list")) is is_kept
+
+
+@pytest.mark.exhaustive
+async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
+    for module in ("commands.host", "output"):
+        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda *_, **__: True)
+    async with open_cli() as cli:
+        api = build_api(cli)
+        headers = await enroll_machine(api, DOMAIN, "production")
+        for clone in ("staging", "trial"):
+            report = {"host": clone, "version": "1", "certificates": []}
+            await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
+        assert "production, trial" in await cli.text("host remove staging --revoke-tokens --yes", expect=2)
+        assert "token revoke" not in await cli.text("host remove staging")
+        assert not (await cli.json("host show production"))["refused"]
+        assert "production will get no more renewals" in await cli.text("host remove trial --revoke-shared-tokens")
+        assert (await cli.json("host show production"))["refused"]
 
 
 @pytest.mark.exhaustive

@@ -99,6 +99,55 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
         assert not await works(api, host)
 
 
+async def enroll_and_rename(api: Api) -> dict[str, str]:
+    await api.harness.certificates.request(ALICE, certificate_params())
+    headers = await enroll_machine(api, "example.com", "old")
+    report = {"host": "new", "version": "1", "certificates": []}
+    assert (await api.client.post("/api/v1/certificate/report", json=report, headers=headers)).status_code == 204
+    return headers
+
+
+async def list_refusals(api: Api) -> dict[str, bool]:
+    hosts = await (await api.client.get("/api/v1/hosts", headers=ADMIN)).get_json()
+    return {host["name"]: host["refused"] for host in hosts}
+
+
+async def test_old_name_of_a_renamed_host_is_removed_as_the_alert_advises() -> None:
+    async with open_api() as api:
+        await enroll_and_rename(api)
+        admin = await administrator(api)
+        await admin.submit((await admin.get("hosts?q=old")).form("hosts-dismiss"))
+        assert await list_refusals(api) == {"new": False}
+
+
+async def test_form_revokes_a_shared_token_only_by_choice() -> None:
+    async with open_api() as api:
+        await enroll_and_rename(api)
+        admin = await administrator(api)
+        page = await admin.get("host-remove?owner=alice&host=old")
+        assert "same token: new" in page.id("field-revoke_shared_tokens").text
+        page = await admin.submit(page.form("host-remove"), typed="old")
+        assert page.status == 409
+        assert await list_refusals(api) == {"old": False, "new": False}
+        await admin.submit(page.form("host-remove"), typed="old", revoke_shared_tokens="on")
+        assert await list_refusals(api) == {"new": True}
+
+
+async def test_api_revokes_a_token_once_no_other_host_uses_it() -> None:
+    async with open_api() as api:
+        headers = await enroll_and_rename(api)
+
+        async def remove_host(option: str) -> int:
+            return (await api.client.delete(f"/api/v1/hosts/alice/old?{option}=true", headers=ADMIN)).status_code
+
+        assert await remove_host("revoke_shared_tokens") == 400
+        assert await remove_host("revoke_tokens") == 409
+        assert await works(api, headers)
+        await enroll_machine(api, "example.com", "new")
+        assert await remove_host("revoke_tokens") == 204
+        assert await list_refusals(api) == {"new": False}
+
+
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.harness.certificates.request(ALICE, certificate_params())
