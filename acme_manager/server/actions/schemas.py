@@ -54,6 +54,23 @@ class CertificateCountResponse(msgspec.Struct, frozen=True, kw_only=True):
     certificates: int
 
 
+class ServiceDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a certificate in one service of a host. The fields mean the same as for the whole deployment.
+
+    `name` is empty for a result that belongs to none of the named services.
+    """
+
+    name: str
+    status: HostDeploymentStatus
+    status_label: str
+    severity: SeverityLevel
+    endpoint: str
+    served_serial: str
+    served_expires_at: str | None
+    error: str
+    deadline: str | None
+
+
 class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a certificate on one host, according to the host's agent. Times are in RFC 3339.
 
@@ -62,6 +79,7 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `error`: why the probe failed, or why the agent could not probe.
     - `deadline`: when a pending deployment is overdue, or when the outdated certificate expires.
     - `revoked`: true if the host still has a revoked version of the certificate.
+    - `services`: the state of each service, which the other fields combine. Empty if the agent names no services.
     """
 
     certificate: CertificateReference
@@ -77,6 +95,7 @@ class DeploymentResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: str
     deadline: str | None
     revoked: bool
+    services: list[ServiceDeploymentResponse]
 
 
 class DisplayStatusResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -163,19 +182,37 @@ def build_optional_reference(certificate_key: str) -> CertificateReference | Non
 def build_deployment_response(host: str, deployment: HostDeployment) -> DeploymentResponse:
     """Convert a certificate's state on a host to its API response."""
     installed = deployment.installed
-    served = installed.served
+    combined = _build_service_response(deployment)
+    service_states = deployment.list_service_states() if installed.services else ()
     return DeploymentResponse(
         certificate=build_certificate_reference(deployment.id),
         host=host,
+        status=combined.status,
+        status_label=combined.status_label,
+        severity=combined.severity,
+        installed_serial=installed.serial,
+        installed_at=format_optional_time(installed.installed_at),
+        endpoint=combined.endpoint,
+        served_serial=combined.served_serial,
+        served_expires_at=combined.served_expires_at,
+        error=combined.error,
+        deadline=combined.deadline,
+        revoked=deployment.revoked,
+        services=[_build_service_response(state) for state in service_states],
+    )
+
+
+def _build_service_response(deployment: HostDeployment) -> ServiceDeploymentResponse:
+    installed = deployment.installed
+    served = installed.served
+    return ServiceDeploymentResponse(
+        name=deployment.service_name,
         status=deployment.display_state,
         status_label=deployment.label,
         severity=SEVERITY_LEVELS[deployment.severity],
-        installed_serial=installed.serial,
-        installed_at=format_optional_time(installed.installed_at),
         endpoint=installed.endpoint,
         served_serial=served.serial if served else "",
         served_expires_at=format_optional_time(served.not_after) if served else None,
         error=installed.unseen or (served.why if served else ""),
         deadline=format_optional_time(deployment.until),
-        revoked=deployment.revoked,
     )

@@ -231,11 +231,18 @@ def show_certificate(session: Session, /, **selection: Any) -> int:
 
 
 def print_deployments(subject: str, deployments: Sequence[JsonObject], get_name: Callable[[JsonObject], str]) -> None:
-    """Print a table with a row for each host or certificate. Errors are too long for a column, and follow the table."""
-    print_section(f"{subject}s", deployments, {subject: get_name, **_DEPLOYMENT_COLUMNS})
-    for deployment in deployments:
-        if deployment["error"]:
-            print_line(format_value(f"{get_name(deployment)}: {deployment['error']}"))
+    """Print a table with a row for each service of each host or certificate. Errors are long, and follow the table."""
+    rows = [
+        {**deployment, **service}
+        for deployment in deployments
+        for service in deployment.get("services") or [{"name": ""}]  # older servers and agents name no services
+    ]
+    service_column = {"Service": "name"} if any(row["name"] for row in rows) else {}
+    print_section(f"{subject}s", rows, {subject: get_name, **service_column, **_DEPLOYMENT_COLUMNS})
+    for row in rows:
+        if row["error"]:
+            place = f"{get_name(row)} ({row['name']})" if row["name"] else get_name(row)
+            print_line(format_value(f"{place}: {row['error']}"))
 
 
 def _print_details(details: JsonObject) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -41,6 +41,7 @@ class DeploymentRow(msgspec.Struct, frozen=True, kw_only=True):
     status: Status
     page: str = ""
     on_host: HostDeployment | None = None
+    service_rows: Sequence[DeploymentRow] = ()  # of a host whose agent names its services
 
     def has_current_version(self, certificate: Certificate) -> bool:
         """Return True if the place has the certificate's current version."""
@@ -123,6 +124,14 @@ def _build_endpoint_row(endpoint: EndpointStatus, certificate: Certificate) -> D
 
 def _build_host_row(host: HostRow, certificate: Certificate) -> DeploymentRow:
     on_host = host.status.deployments_by_key[certificate.key]
+    row = _build_row_for_state(host, on_host, certificate)
+    if not on_host.installed.services:
+        return row
+    service_rows = [_build_row_for_state(host, state, certificate) for state in on_host.list_service_states()]
+    return replace(row, service_rows=service_rows)
+
+
+def _build_row_for_state(host: HostRow, on_host: HostDeployment, certificate: Certificate) -> DeploymentRow:
     return DeploymentRow(
         deployment=build_host_deployment(host.report, on_host.installed, certificate),
         status=Status(on_host.severity, on_host.label),

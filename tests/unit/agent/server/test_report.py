@@ -148,6 +148,16 @@ async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: i
     assert (len(server.taken), len(logs)) == (sent, lines)
 
 
+async def test_oversized_report_is_sent_without_services() -> None:
+    services = [told.ReportedService(name="x" * 250)] * told.MAX_SERVICES
+    installed = told.InstalledCertificate(name="b").with_services(services)
+    for count, has_services in ((1, True), (110, False)):
+        server = Server()
+        report = told.AgentHostReport(host="a", certificates=(installed,) * count)
+        await HostReportSender().send_report_if_due(server, report, 0)
+        assert ["services" in entry for entry in server.taken[0]["certificates"]] == [has_services] * count
+
+
 def test_long_reason_is_not_cut_within_a_command() -> None:
     reason = "x" * (told.MAX_REASON_CHARACTERS - 30)
     assert sanitize_report_text(f"{reason}; run: acme-manager-client delete www") == f"{reason} [truncated]"

@@ -65,6 +65,19 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     revoked: bool = False  # the host still has a revoked version
     untrusted: bool = False  # the host has a version whose chain clients reject
     has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
+    services: Sequence[HostDeployment] = ()  # the state of each service, if several services use the certificate
+
+    @property
+    def service_name(self) -> str:
+        """The name of the one service that this state describes; empty for several services, or an unknown service."""
+        reported = self.installed.services
+        return reported[0].name if len(reported) == 1 else ""
+
+    def list_service_states(self) -> Sequence[HostDeployment]:
+        """Return the states to display: one for each service, and the combined state if no service has that state."""
+        if any(service.label == self.label for service in self.services):
+            return self.services
+        return (self, *self.services)
 
     @property
     def display_state(self) -> HostDeploymentStatus:
@@ -427,7 +440,12 @@ class HostEvaluator:
         return find_refusal(host, self.state.tokens, self.clock.now())
 
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
-        """Return the deployment state of a certificate that a host has reported."""
+        """Return the deployment state of a certificate that a host has reported, with the states of its services."""
+        deployment = self._evaluate_entry(host, installed)
+        services = [self._evaluate_entry(host, entry) for entry in split_by_service(installed)]
+        return replace(deployment, services=services) if services else deployment
+
+    def _evaluate_entry(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         key = installed.build_certificate_key(host.owner)
         facts = self.get_facts(key)
         if facts is None:
@@ -508,6 +526,16 @@ class HostEvaluator:
             until=until,
             revoked=revoked,
         )
+
+
+def split_by_service(installed: InstalledCertificate) -> Sequence[InstalledCertificate]:
+    """Return an entry for each of several services, as if only that service used the certificate."""
+    if len(installed.services) <= 1:
+        return ()
+    return [
+        attrs.evolve(installed, check=service.check, served=service.served, unseen=service.unseen, services=(service,))
+        for service in installed.services
+    ]
 
 
 def serves_deleted_certificate(

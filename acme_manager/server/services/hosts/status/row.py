@@ -25,6 +25,7 @@ from acme_manager.server.services.hosts.status.evaluator import (
     HostState,
     HostStatus,
     get_agent_request_deadline,
+    split_by_service,
 )
 from acme_manager.server.services.hosts.status.health import evaluate_host_problem
 from acme_manager.server.services.hosts.status.outages import HostOutage, HostOutagePredictor, OutagePhase
@@ -148,7 +149,8 @@ class _RowInputs:
         if host.report.foreign:
             self.dependencies.append((Input.EXPIRED_UNMANAGED, ""))
         for installed in host.report.certificates:
-            self.times += [at.timestamp() for at in self._inspect_deployment(installed) if at is not None]
+            for entry in (installed, *split_by_service(installed)):
+                self.times += [at.timestamp() for at in self._inspect_deployment(entry) if at is not None]
 
     def _inspect_deployment(self, installed: InstalledCertificate) -> Iterator[datetime | None]:
         """Add the dependencies of one deployment, and yield its transition times."""

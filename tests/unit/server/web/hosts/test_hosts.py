@@ -63,7 +63,7 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
         host_page = await open_host_page(admin, "lb-1")
         assert "Reload the service that uses the certificate" in host_page.text
         deployments = [row.text for row in host_page.id("deployments").one("tbody").all("tr")]
-        assert deployments == ["b.example Outdated on host shows 01", "a.example Not verified"]
+        assert deployments == ["b.example Outdated on host Details shows 01", "a.example Not verified"]
         tabs = {tab.text: tab["href"] for tab in (await admin.get("hosts")).id("host-list").one("nav").all("a")}
         assert list(rows(await admin.get(tabs["Needs attention 1"]))) == ["lb-1"]
         assert list(rows(await admin.submit((await admin.get(tabs["No problems 2"])).form("hosts"), owner="bob"))) == [
