@@ -146,12 +146,12 @@ class PluginRunner:
                     program, arguments, env=plugin.env, stdin=stdin, grace_seconds=_KILL_GRACE_SECONDS
                 )
             outcome = str(completed.returncode)
-        except trio.TooSlowError:
+        except trio.TooSlowError as error:
             outcome = "timeout"
             raise PluginFailed(
                 f"plugin '{plugin.name}' did not finish within {plugin.timeout:g} s (timeout); check why the plugin "
                 "is slow or hangs"
-            ) from None
+            ) from error
         except ProgramRefused as error:
             outcome = "refused"
             raise PluginFailed(f"plugin '{plugin.name}' was not run: {error}") from error

@@ -26,6 +26,7 @@ from acme_manager.agent.destinations.program import (
     STATE_FIELD,
     DestinationProgram,
     DestinationProgramFailed,
+    DestinationProgramTimedOut,
     build_program_payload,
     read_certificate_key_type,
     request_csr_from_device,
@@ -128,7 +129,7 @@ class DestinationDeliveryPass:
         version = VersionIdentity.from_pem(parts.certificate)
         delivery = DestinationDeliveryState().of(version).with_attempt_started(unix_now)
         responds = probe_result is not None and bool(probe_result.serial)
-        delivery = delivery.delivered(unix_now)
+        delivery = _record_success(delivery, destination, unix_now)
         delivery = _apply_probe_result(delivery, destination, probe_result, unix_now, serves_other_certificate=responds)
         await self._save_delivery_state(destination_delivery_key(destination.name, configured.identity), delivery)
         return DestinationStatus(
@@ -247,6 +248,7 @@ class DestinationDeliveryPass:
             or held
             or past_deadline
             or conflicting_identity
+            or (delivery.is_result_awaited(unix_now) and not requested)
             or (in_backoff and delivery.is_in_backoff(unix_now, destination_responds=responds))
         ):
             delivery = delivery.with_attempt_started(unix_now)
@@ -256,7 +258,7 @@ class DestinationDeliveryPass:
                 self._require_device_compatibility(configured, parts, program)
                 self._require_unexpired(parts, probe_result)
                 await self._run_delivery(program, configured, parts)
-                delivery = delivery.delivered(self.context.unix_now)
+                delivery = _record_success(delivery, destination, self.context.unix_now)
                 probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
             except DestinationProgramFailed as error:
                 probe_result = await _verify_destination(
@@ -266,15 +268,17 @@ class DestinationDeliveryPass:
                     parts,
                     avoid_login=error.cause is not DeliveryFailureCause.UNAVAILABLE,
                 )
-                is_down = (
+                is_silent = (
                     bool(destination.check)
                     and probe_result is not None
                     and not (probe_result.serial or probe_result.unverified)
                 )
-                cause = DeliveryFailureCause.UNAVAILABLE if is_down else error.cause
-                delivery = delivery.failed(str(error), cause, self.context.unix_now, destination_down=is_down)
+                is_down = is_silent and not responds  # otherwise this attempt may have restarted the destination
+                delivery = _record_failure(delivery, error, self.context.unix_now, is_down=is_down)
                 device_refused = (
-                    configured.device_key and not cause and (probe_result is None or probe_result.is_failure)
+                    configured.device_key
+                    and not (error.cause or is_silent)
+                    and (probe_result is None or probe_result.is_failure)
                 )
                 rekey_from = parse_leaf_certificate(parts.certificate).not_before + _DEVICE_REKEY_MIN_AGE
                 if device_refused and (
@@ -507,6 +511,26 @@ async def _verify_destination(
     return TlsProbeResult(ok=True)
 
 
+def _record_success(
+    delivery: DestinationDeliveryState, destination: Destination, unix_now: float
+) -> DestinationDeliveryState:
+    """Return the state after the program has succeeded, in which a destination's `check` may be silent for a while."""
+    delivery = delivery.delivered(unix_now)
+    if not destination.check:
+        return delivery
+    return delivery.with_result_awaited(unix_now, apply_within=destination.apply_within)
+
+
+def _record_failure(
+    delivery: DestinationDeliveryState, error: DestinationProgramFailed, unix_now: float, *, is_down: bool
+) -> DestinationDeliveryState:
+    """Return the state after the program has failed. With `is_down`, the `check` was silent before and afterwards."""
+    if is_down:
+        return delivery.failed(str(error), DeliveryFailureCause.UNAVAILABLE, unix_now, destination_down=True)
+    delivery = delivery.failed(str(error), error.cause, unix_now)
+    return delivery.with_result_awaited(unix_now) if isinstance(error, DestinationProgramTimedOut) else delivery
+
+
 def _apply_probe_result(
     delivery: DestinationDeliveryState,
     destination: Destination,
@@ -529,11 +553,14 @@ def _apply_probe_result(
         and not is_same_version(probe_result.fingerprint, delivery.offered)
     )
     if destination.apply_within and is_unapplied and delivery.stage is DeliveryStage.DELIVERED:
-        return delivery.not_applied_yet(
+        delivery = delivery.not_applied_yet(
             probe_result.message,
             unix_now,
             apply_within=destination.apply_within,
             served_expiry=probe_result.not_after.timestamp() if probe_result.not_after else math.inf,
         )
+        return attrs.evolve(delivery, awaited_until=delivery.pending_until)
+    if probe_result.ok or (serves_other_certificate and delivery.stage is DeliveryStage.DELIVERED):
+        delivery = attrs.evolve(delivery, awaited_until=0.0)  # the result is known
     fault = "" if probe_result.ok else probe_result.message
     return delivery.with_verification_result(fault, unix_now, serves_other_certificate=serves_other_certificate)

@@ -73,6 +73,10 @@ class DestinationProgramFailed(AcmeManagerError):
         self.program_state = program_state
 
 
+class DestinationProgramTimedOut(DestinationProgramFailed):
+    """A destination's program was killed at its timeout. The destination may still complete the action."""
+
+
 @attrs.frozen(eq=False)
 class DestinationProgram:
     """Runs the program of one destination, sandboxed like a plugin of the server."""
@@ -117,7 +121,7 @@ class DestinationProgram:
         except DestinationProgramFailed as error:
             if device is None or not (device.acmesh_hook and device.limitations):
                 raise
-            raise DestinationProgramFailed(
+            raise type(error)(
                 f"{error} (check the limits of {device.name}: {device.limitations})",
                 error.cause,
                 error.program_state,
@@ -187,6 +191,8 @@ def _translating_plugin_errors() -> Iterator[None]:
     except (OSError, ValueError) as error:
         raise DestinationProgramFailed(_describe_start_error(error), DeliveryFailureCause.CREDENTIALS) from None
     except PluginFailed as error:
+        if isinstance(error.__cause__, trio.TooSlowError):
+            raise DestinationProgramTimedOut(str(error)) from None
         refused_to_start = isinstance(error.__cause__, ProgramRefused)
         raise DestinationProgramFailed(
             str(error), DeliveryFailureCause.CREDENTIALS if refused_to_start else DeliveryFailureCause.UNKNOWN

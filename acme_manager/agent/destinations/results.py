@@ -80,7 +80,8 @@ def summarize_delivery_pass(statuses: Sequence[DestinationStatus], errors: Itera
     problems = list[str]()
     for status in statuses:
         if status.error:
-            retry_hint = f"; next try after {datetime.fromtimestamp(status.delivery.next_try, UTC):%H:%M} UTC"
+            next_try = max(status.delivery.next_try, status.delivery.awaited_until)
+            retry_hint = f"; next try after {datetime.fromtimestamp(next_try, UTC):%H:%M} UTC"
             problem = f"{status.configured.identity} is not served by {status.destination.name}: {status.error}"
             if not (status.delivery.done or status.conflicting_identity):
                 problem += retry_hint

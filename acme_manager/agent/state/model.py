@@ -8,7 +8,7 @@ Earlier releases read this file, too, but drop `configurations`, `deliveries`, `
 may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
 the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
 So may `san`, `uid` and `from_install_entry`, which the next run records again, and a handover's
-`offered` and `received`.
+`offered`, `received` and `awaited_until`.
 `exports` holds the deployments of exports, which those releases would mistake for certificates. If it is missing, the
 record in an export's folder still shows a pending reload.
 """
@@ -28,6 +28,7 @@ from cattrs import Converter
 
 from acme_manager.agent.state.local_deployments import (
     DEPLOYMENT_BACKOFF,
+    START_GRACE_SECONDS,
     LocalDeployments,
     LocalDeploymentState,
     PostDeployHook,
@@ -35,6 +36,7 @@ from acme_manager.agent.state.local_deployments import (
 )
 from acme_manager.domain.certificates.version import VersionIdentity, is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
+from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME
 from acme_manager.domain.times import format_utc_time
 
 T = TypeVar("T")
@@ -335,6 +337,7 @@ class DestinationDeliveryState:
     chain_problem: str = ""  # why clients reject the chain with which the destination serves the certificate
     waiting_since: float = 0.0  # with `apply_within`: when the oldest delivery that is not served yet was made
     pending_until: float = 0.0  # set while the destination still has time to apply the delivered version
+    awaited_until: float = 0.0  # the last attempt may take effect until then, so only a user's request repeats it
 
     @property
     def done(self) -> bool:
@@ -384,6 +387,15 @@ class DestinationDeliveryState:
             self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay
         )
 
+    def is_result_awaited(self, unix_now: float) -> bool:
+        """Return whether the last attempt may still take effect, for example because the destination is restarting."""
+        return should_wait_until(self.awaited_until, unix_now, MAX_PENDING_TIME.total_seconds())
+
+    def with_result_awaited(self, unix_now: float, *, apply_within: float = 0.0) -> DestinationDeliveryState:
+        """Return the state in which the destination has time to start, and to apply the certificate."""
+        apply_by = (self.waiting_since or unix_now) + apply_within
+        return attrs.evolve(self, awaited_until=max(unix_now + START_GRACE_SECONDS, apply_by))
+
     def blocks_later_destinations(self, unix_now: float) -> bool:
         """Return whether later destinations must not get the certificate yet."""
         return not self.done and should_wait_until(self.held_until, unix_now, _ROLLOUT_HOLD_SECONDS)
@@ -397,7 +409,13 @@ class DestinationDeliveryState:
         reason = "the agent was stopped while the destination's program was running"
         attempts = self.tries if is_early else self.tries + 1
         failed = attrs.evolve(
-            self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, halfway=True, pending_until=0.0
+            self,
+            stage=DeliveryStage.FAILED,
+            why=reason,
+            tries=attempts,
+            halfway=True,
+            pending_until=0.0,
+            awaited_until=0.0,
         )
         return failed.not_verified("").paused(unix_now)
 

@@ -141,6 +141,7 @@ async def test_hanging_program_is_killed_with_its_children_and_a_modified_progra
         fw.become("well")
         with (host.folder / "to-a-device").open("a") as file:
             file.write("# changed\n")
+        later(host, minutes=11)
         assert "does not match its checksum" in (await host.run(forced=True)).problems[0]
         assert fw.runs == ["deploy"]
 
@@ -374,10 +375,12 @@ async def test_unconfigured_certificate_stays_while_a_destination_serves_it(host
         assert host.server.calls == ["create", "create", "revoke"]
 
 
-async def test_the_old_certificate_is_revoked_only_when_no_destination_has_it(host: Host) -> None:
+async def test_the_old_certificate_is_revoked_only_when_no_destination_has_it(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with device(host.folder, "fw") as fw:
         configure(host, fw)
-        entry = {**FW, "destinations": ["fw"]}
+        entry = {**FW, "bundle": True, "destinations": ["fw"]}
         destinations = [fw.entry(program_in(host.folder))]
         host.configure(entry, destinations=destinations, revoke_on_update=True)
         await host.run()
@@ -388,6 +391,9 @@ async def test_the_old_certificate_is_revoked_only_when_no_destination_has_it(ho
         fw.become("well")
         await host.run(forced=True)
         assert host.server.revoked == ["fw.example.com"]
+        capsys.readouterr()
+        await AgentSubcommands(runner=host.runner(json=True)).run("status", [NAME])
+        assert [row["delivered"] for row in json.loads(capsys.readouterr().out)] == ["yes"]
 
 
 async def test_corrected_password_is_tried_immediately_even_after_a_restart(host: Host) -> None:
