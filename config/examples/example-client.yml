@@ -81,6 +81,7 @@ certificate:
     # group: haproxy
     # check: 127.0.0.1:443       # verify that this address serves the certificate
     # post_cmd_run: systemctl reload haproxy
+    # service: haproxy           # the name of the service in commands and on the server
     # rollback: false            # true: restore the previous version if post_cmd_run fails
     # exports:                   # a folder with its own owner and hook for each service
     #   - folder: /etc/ssl/acme-manager/app
