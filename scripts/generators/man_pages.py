@@ -13,6 +13,7 @@ import msgspec
 
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.common.cli.commands import CliCommand
 from acme_manager.common.cli.goflags import format_flag_value, get_value_placeholder
 from acme_manager.common.config.flag_types import Flag, FlagType, list_declared_flags
 from acme_manager.common.config.flags import Flags
@@ -31,6 +32,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     flags: type[attrs.AttrsInstance]
     commands: Mapping[str, str]
+    subcommands: Mapping[str, str]  # by their full names, such as `service list`
     statuses: Mapping[int, str]
     files: Mapping[str, str]
     see_also: str
@@ -38,6 +40,14 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     def sorted_flags(self) -> list[Flag]:
         """Return the flags in the order of -help-all."""
         return sorted(list_declared_flags(self.flags), key=lambda flag: flag.name)
+
+
+def _describe_subcommands(program: CliCommand) -> Mapping[str, str]:
+    return {
+        f"{command.name} {subcommand.name}": subcommand.summary
+        for command in program.commands
+        for subcommand in command.commands
+    }
 
 
 PROGRAMS = (
@@ -49,6 +59,7 @@ PROGRAMS = (
         "With a command, it runs that command and exits.",
         flags=Flags,
         commands={command.name: command.summary for command in SERVER.commands},
+        subcommands=_describe_subcommands(SERVER),
         statuses={
             0: "The command succeeded, or the server was stopped.",
             1: "An error occurred, or the configuration is invalid.",
@@ -70,6 +81,7 @@ PROGRAMS = (
         "on this host, reloads services, and checks what they serve. With a command, it runs that command and exits.",
         flags=AgentFlags,
         commands={command.name: command.summary for command in AGENT.commands},
+        subcommands=_describe_subcommands(AGENT),
         statuses={
             0: "Success.",
             1: "An error occurred, or the configuration is invalid.",
@@ -113,7 +125,7 @@ def render_man_page(program: Program) -> str:
             *(".SH NAME", f"{escape_roff(program.name)} \\- {escape_roff(program.summary)}"),
             *(".SH SYNOPSIS", f".B {escape_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
             *(".SH DESCRIPTION", escape_roff(program.description)),
-            *(".SH COMMANDS", *format_roff_definitions(program.commands)),
+            *(".SH COMMANDS", *format_roff_definitions({**program.commands, **program.subcommands})),
             *(".SH OPTIONS", "Write -name=value or -name value. For a boolean flag, write -name or -name=false."),
             *(
                 line

@@ -202,8 +202,8 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     )
     print_section("CRLs", host["crls"], {"Issuer": "issuer", "Expires": lambda crl: format_time(crl["expires_at"])})
     print_note(
-        "\nTo change the reload command, edit post_cmd_run in /etc/acme-manager/client-config.yml on the host.\n"
-        "Test the command there with `sudo acme-manager-client run-hooks`."
+        "\nTo see services and destinations, run `sudo acme-manager-client service list` on the agent's host.\n"
+        "Change them there with `service change NAME` or `service remove NAME`."
     )
 
 

@@ -41,6 +41,52 @@ def _define_agent_command(
     )
 
 
+_SERVICE_FLAGS_MODULE = "acme_manager.agent.cli.service_flags"
+_SERVICE_COMMAND = CliCommand(
+    name="service",
+    summary="List, change or remove the services and destinations that use this host's certificates.",
+    details="Run the commands as root. They use /etc/acme-manager/client-config.yml, and need no enrollment token.",
+    arguments="COMMAND",
+    min_arguments=1,
+    examples=("list", "change app -owner=1000", "remove app -dry-run"),
+    flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceFlags",
+    manual_page="deployment/services.md",
+    commands=(
+        CliCommand(
+            name="list",
+            summary="Show each service and destination: certificate, files, owner, reload command and last check.",
+            arguments="[NAME…]",
+            max_arguments=None,
+            examples=("", "app -json"),
+            flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceListFlags",
+            manual_page="deployment/services.md",
+        ),
+        CliCommand(
+            name="change",
+            summary="Change some answers of a service or destination, and keep the other answers.",
+            details="Each question has the same flag as in the install command, and 'none' clears an answer. Without "
+            "flags, the command asks each question. The plan shows the old and new values.",
+            arguments="NAME",
+            min_arguments=1,
+            max_arguments=1,
+            examples=("app -check=localhost:8443", "app -certificate=wildcard", "nas -password-file=/root/password"),
+            flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceChangeFlags",
+            manual_page="deployment/services.md",
+        ),
+        CliCommand(
+            name="remove",
+            summary="Stop deploying to a service or destination.",
+            details="The certificate's files stay. A web server's sites go back to their earlier certificates.",
+            arguments="NAME",
+            min_arguments=1,
+            max_arguments=1,
+            examples=("app -dry-run", "app"),
+            flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceRemoveFlags",
+            manual_page="deployment/services.md",
+        ),
+    ),
+)
+
 AGENT = CliCommand(
     name="acme-manager-client",
     summary="Run the ACME Manager agent, which requests, installs and renews this host's certificates.",
@@ -156,6 +202,7 @@ AGENT = CliCommand(
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
             manual_page="deployment/agent.md",
         ),
+        _SERVICE_COMMAND,
         HELP_COMMAND,
         VERSION_COMMAND,
     ),

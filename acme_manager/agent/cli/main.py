@@ -48,6 +48,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from acme_manager.agent.cli import setup_host  # imported lazily: needed once per host
 
         return setup_host.main(invocation.words)
+    if command == "service":
+        from acme_manager.agent.cli import service_main  # imported lazily, like setup
+
+        return service_main.main(invocation)
     names, words = split_arguments_and_flags(AgentFlags, invocation.words)
     flags = parse_flags_or_exit(AgentFlags, PROGRAM, words)
     if flags.version or command == "version":

@@ -7,10 +7,12 @@ from collections.abc import Mapping
 import attrs
 
 from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
-from acme_manager.agent.setup.targets.dialogue import declare_question_flags, list_setup_targets
+from acme_manager.agent.setup.targets.dialogue import declare_question_flags
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.config.flag_types import flag, flag_group
-from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG, list_offered_targets
+
+_OFFERED_TARGET_IDS = [target.id for target in list_offered_targets() if target.has_install_command]
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -31,7 +33,7 @@ class SetupFlags:
     target: str = flag(
         TARGET_FLAG,
         "",
-        f"What will use the certificate: {', '.join(target.id for target in list_setup_targets())}. "
+        f"What will use the certificate: {', '.join(_OFFERED_TARGET_IDS)}. "
         f"Empty: {DEFAULT_TARGET_ID}. Each question of a target has a flag, which -help-all lists.",
     )
     answers: Mapping[str, str] = flag_group("", declare_question_flags())
@@ -41,14 +43,17 @@ class SetupFlags:
         f"Web server to configure: {', '.join(WEB_SERVERS)}, or {NO_WEB_SERVER}. Empty: detected automatically.",
     )
     replace: bool = flag(
-        "replace", False, "Give a wildcard certificate also to the sites that have a certificate for their exact name."
+        "replace",
+        False,
+        "Give a wildcard certificate also to the sites that have a certificate for their exact name. "
+        "With -target: switch the service or destination from another certificate to this certificate.",
     )
     yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")
     retry: bool = flag(
         "retry", False, "Repeat the most recent setup if it failed or left out a name. Needs no enrollment token."
     )
     force: bool = flag("force", False, "With -undo: go back even to a certificate that clients reject.")
-    undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
+    undo: bool = flag("undo", False, "Undo the changes of the most recent setup or service command on this host.")
     undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
     reload: str = flag(

@@ -107,7 +107,7 @@ def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:
 
 
 def _reject_flags_of_other_targets(flags: SetupFlags, target: Target) -> None:
-    web_server_values = {"web-server": flags.web_server, "replace": flags.replace}
+    web_server_values = {"web-server": flags.web_server}
     own_flags = [question.flag for question in target.questions]
     if target.id == DEFAULT_TARGET_ID:
         own_flags += web_server_values

@@ -15,6 +15,9 @@ from acme_manager.agent.cli.setup_session import (
     RETRY_COMMAND,
     SetupSession,
 )
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.enroller import UnfinishedSetup
+from acme_manager.agent.setup.service_lookup import describe_unused_certificates
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.local import plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest, TargetResult
@@ -38,26 +41,49 @@ def plan_target_install(session: SetupSession, target: Target, prompter: Setting
     dialogue = TargetDialogue(
         target=target, prompter=prompter, flag_values=session.flags.answers, earlier_values=session.setup.answers
     )
-    _require_supported_key_type(target, enrollment.key_type)
     entry = host.choose_entry(enrollment)
-    request = TargetRequest(target=target, dialogue=dialogue, host=host, enrollment=enrollment, entry=entry)
-    plan = _PLANNERS[target.group](request)
+    request = TargetRequest(
+        target=target,
+        dialogue=dialogue,
+        host=host,
+        enrollment=enrollment,
+        entry=entry,
+        existing_key=session.setup.service_key,
+        replaces_certificate=session.setup.replace,
+    )
+    plan = plan_target(request)
     return InstallPlan(
         entry=entry,
         summary=["", *plan.summary],
         question=f"Install the certificate for {enrollment.names[0]} as described?",
         config=host.places.render_config_with_certificate({"install": entry.identity}, {}),
         setup=replace(session.setup, target=target.id, answers=dialogue.retry_values),
-        begin=partial(_apply_plan, plan, host.places.config),
+        begin=partial(_apply_plan, plan, host.places),
         own_files=plan.own_files,
     )
 
 
-@contextmanager
-def _apply_plan(plan: TargetPlan, config_file: Path, interruption: Interruption) -> Iterator[TargetResult]:
+def plan_target(request: TargetRequest) -> TargetPlan:
+    """Ask the questions for a new or existing service or destination, and plan the changes. Raises AcmeManagerError."""
+    if request.is_install or request.replaces_certificate:
+        _require_supported_key_type(request.target, request.enrollment.key_type)
+    return _PLANNERS[request.target.group](request)
+
+
+def apply_target_plan(plan: TargetPlan, places: AgentInstallation, interruption: Interruption) -> TargetResult:
+    """Apply a plan. After an error, the agent's files are restored. Raises AcmeManagerError and OSError."""
     interruption.check()
-    with _restoring_on_error([config_file, *plan.own_files]):
+    before = places.load_config(pull_only=True)
+    with _restoring_on_error([places.config, *plan.own_files]):
         result = plan.apply(interruption)
+    advice = describe_unused_certificates(before, places.load_config(pull_only=True))
+    return attrs.evolve(result, lines=[*result.lines, *advice])
+
+
+@contextmanager
+def _apply_plan(plan: TargetPlan, places: AgentInstallation, interruption: Interruption) -> Iterator[TargetResult]:
+    result = apply_target_plan(plan, places, interruption)
+    replace(UnfinishedSetup.load(places), service_key=plan.key).save(places)
     if not result.is_complete:
         advice = f"To finish the setup, run `{RETRY_COMMAND}`. To change an answer, add its flag."
         result = attrs.evolve(result, lines=[*result.lines, advice])

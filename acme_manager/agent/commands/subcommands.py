@@ -482,8 +482,8 @@ def _refuse_installed_certificates(
     for identity in find_read_only_identities(config, on_server):
         if identity in identities:
             raise InputRejected(
-                f"this host only installs {identity}: {command} the certificate on its page in the web UI. To remove "
-                "only this host's files, remove the 'install' entry"
+                f"this host only installs {identity}: {command} the certificate on its page in the web UI. To take it "
+                "off this host, remove its services with `acme-manager-client service remove`"
             )
 
 

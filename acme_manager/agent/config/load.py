@@ -8,6 +8,7 @@ all reported together.
 from __future__ import annotations
 
 import hashlib
+import os
 import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,6 +36,7 @@ from acme_manager.agent.config.model import (
     parse_unquoted_file_mode,
 )
 from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
+from acme_manager.agent.config.outdated_hooks import find_outdated_hooks
 from acme_manager.agent.config.warnings import (
     EXTENSION_SETTINGS,
     find_destination_conflicts,
@@ -44,6 +46,7 @@ from acme_manager.agent.config.warnings import (
 from acme_manager.agent.files.folders import (
     write_text_durably,
 )
+from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
 from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
@@ -151,6 +154,8 @@ def load_agent_config(
     reader.strict_warnings += reader.add_file_positions(find_destination_conflicts(config.certificates, destinations))
     reader.warnings += reader.add_file_positions(find_ineffective_settings(config, top_level.get("common") or {}))
     reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(common))
+    if os.path.isdir(path.with_name(SETUP_RECORDS_FOLDER_NAME)):  # noqa: PTH112 never raises
+        reader.warnings += reader.add_file_positions(find_outdated_hooks(config))
     permission_warnings = find_world_readable_secret_files(
         [*([path] if has_secrets(reader.document.content) else []), *secret_files]
     )

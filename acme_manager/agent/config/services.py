@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import attrs
 
@@ -13,6 +12,7 @@ from acme_manager.agent.config.model import AgentConfig, CertificateExport, Conf
 
 _HOOK_WITH_SERVICE_NAME = re.compile(r"(?:.+ setup -reload=|systemctl [a-z-]*(?:reload|restart) )([\w.@-]+)")
 _GENERIC_FOLDER_NAMES = frozenset({"cert", "certificates", "certs", "conf", "config", "pki", "private", "ssl", "tls"})
+ServiceSettings = CertificateExport | ConfiguredCertificate
 
 
 @attrs.frozen(kw_only=True)
@@ -34,7 +34,7 @@ class LocalService:
         return str(self.export.folder) if self.export else self.identity
 
     @property
-    def settings(self) -> CertificateExport | ConfiguredCertificate:
+    def settings(self) -> ServiceSettings:
         """The section of the configuration that describes the service."""
         return self.export or self.certificate
 
@@ -68,18 +68,21 @@ def list_local_services(config: AgentConfig) -> Sequence[LocalService]:
     return services
 
 
-def derive_export_name(folder: Path) -> str:
-    """Return the name of an export without `service`: `wiki` for both /etc/ssl/wiki and /srv/wiki/tls."""
-    return next(part for part in reversed(folder.parts) if part not in _GENERIC_FOLDER_NAMES)
+def derive_service_name(settings: ServiceSettings) -> str:
+    """Return the name of a service without `service`.
+
+    An export is `wiki` for both /etc/ssl/wiki and /srv/wiki/tls. An entry is named after the unit in its hook.
+    """
+    if isinstance(settings, CertificateExport):
+        return next(part for part in reversed(settings.folder.parts) if part not in _GENERIC_FOLDER_NAMES)
+    match = _HOOK_WITH_SERVICE_NAME.fullmatch(settings.post_cmd_run)
+    return match[1].removesuffix(".service") if match else settings.identity
 
 
 def _list_certificate_services(certificate: ConfiguredCertificate) -> Iterator[LocalService]:
-    match = _HOOK_WITH_SERVICE_NAME.fullmatch(certificate.post_cmd_run)
-    default_name = match[1].removesuffix(".service") if match else certificate.identity
-    yield LocalService(name=certificate.service or default_name, certificate=certificate)
+    yield LocalService(name=certificate.service or derive_service_name(certificate), certificate=certificate)
     for export in certificate.exports:
-        name = export.service or derive_export_name(export.folder)
-        yield LocalService(name=name, certificate=certificate, export=export)
+        yield LocalService(name=export.service or derive_service_name(export), certificate=certificate, export=export)
 
 
 def _find_ambiguous_names(services: Sequence[LocalService]) -> Sequence[int]:

@@ -114,9 +114,7 @@ class DestinationDeliveryPass:
         The delivery tests the login. So the program runs even if the destination already serves the certificate, and
         gets no saved state, which may contain an earlier login.
         """
-        parts = await self._load_certificate_for_delivery(configured)
-        if parts is None:
-            raise DestinationProgramFailed("; ".join(self.errors) or f"{configured.identity} is not installed")
+        parts = await self._require_certificate_for_delivery(configured)
         program = DestinationProgram(destination, self.runner)
         self._require_own_target(destination, configured)
         self._require_device_compatibility(configured, parts, program)
@@ -135,6 +133,13 @@ class DestinationDeliveryPass:
         return DestinationStatus(
             configured=configured, destination=destination, delivery=delivery, probe_result=probe_result, at=unix_now
         )
+
+    async def verify_without_delivery(
+        self, configured: ConfiguredCertificate, destination: Destination
+    ) -> DestinationStatus:
+        """Verify a destination whose `check` has changed. Raises DestinationProgramFailed without a certificate."""
+        parts = await self._require_certificate_for_delivery(configured)
+        return await self._verify_and_deliver_if_due(configured, parts, destination, held=True)
 
     async def preview_all_deliveries(self) -> Sequence[DestinationStatus]:
         """Perform a dry run: probe each destination, test its login, and report what its program would do."""
@@ -433,6 +438,12 @@ class DestinationDeliveryPass:
 
     def _selected_destination_names(self, configured: ConfiguredCertificate) -> Sequence[str]:
         return [name for name in configured.destinations if not self.selected or name in self.selected]
+
+    async def _require_certificate_for_delivery(self, configured: ConfiguredCertificate) -> PemBundle:
+        parts = await self._load_certificate_for_delivery(configured)
+        if parts is None:
+            raise DestinationProgramFailed("; ".join(self.errors) or f"{configured.identity} is not installed")
+        return parts
 
     async def _load_certificate_for_delivery(self, configured: ConfiguredCertificate) -> PemBundle | None:
         """Return the certificate as the server sent it, its whole chain and the key; None if they can't be delivered.

@@ -19,6 +19,7 @@ import yaml
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
 from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
 from acme_manager.common.config import dotenv
@@ -79,7 +80,9 @@ class AgentInstallation:
     token = ChildPathDescriptor("etc/acme-manager/token")
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
     destination_logins = ChildPathDescriptor("etc/acme-manager/destinations")  # passwords and host keys; root only
-    undo_records = ChildPathDescriptor("etc/acme-manager/set-ups")  # for `-undo`; root only, as they contain tokens
+    undo_records = ChildPathDescriptor(
+        f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}"
+    )  # for `-undo`; root only, as they contain tokens
     unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `-retry`
 
     @property
@@ -461,8 +464,13 @@ def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Pa
     """
     contents = dict[Path, str | None]()
     own_files = dict.fromkeys(file for setup in setups for file in setup.metadata.own)
-    for path in filter(Path.exists, map(Path, own_files)):
+    for path in map(Path, own_files):
         copies = [setup.read_saved_copies(path) for setup in setups if str(path) in setup.metadata.own]
+        if not path.exists():
+            was_deleted_by_setup = copies[0][1] is None
+            if was_deleted_by_setup and copies[-1][0] is not None:
+                contents[path] = copies[-1][0]
+            continue
         text = read_text_losslessly(path)
         if _differs_only_by_setup_lines(text, copies):
             contents[path] = copies[-1][0]

@@ -33,10 +33,26 @@ def start_agent_service(places: AgentInstallation) -> None:
         run_host_command(["systemctl", "restart", AGENT_SERVICE])
 
 
+def restart_running_agent_service(places: AgentInstallation) -> None:
+    """Restart the agent's service, unless the service is stopped. Raises HostCommandFailed."""
+    if places.has_systemd_service:
+        run_host_command(["systemctl", "try-restart", AGENT_SERVICE])
+
+
 def read_unit_properties(unit: str, *names: str) -> Mapping[str, str]:
     """Return properties of a systemd unit. Raises HostCommandFailed."""
     output = run_host_command(["systemctl", "show", f"--property={','.join(names)}", unit])
     return dict(re.findall(r"(?m)^(\w+)=(.*)$", output))
+
+
+def require_root_agent(places: AgentInstallation) -> None:
+    """Raise Conflict if the agent's service runs as a user who could not use the files that root writes."""
+    user = read_unit_properties(AGENT_SERVICE, "User").get("User", "") if places.has_systemd_service else ""
+    if user not in {"", "root", "0"}:
+        raise Conflict(
+            f"the agent's service runs as {user}, and could not renew files that root has set up: "
+            f"remove User= from the service, or edit {places.config} yourself"
+        )
 
 
 def plan_sandbox_drop_in(places: AgentInstallation, folder: Path) -> Path | None:
@@ -46,12 +62,8 @@ def plan_sandbox_drop_in(places: AgentInstallation, folder: Path) -> Path | None
     """
     if not places.has_systemd_service:
         return None
-    properties = read_unit_properties(AGENT_SERVICE, "User", *_HIDDEN_FOLDERS, *_READ_ONLY_SETTINGS)
-    if properties.get("User", "") not in {"", "root", "0"}:
-        raise Conflict(
-            f"the agent's service runs as {properties['User']}, and could not renew files that root has set up: "
-            f"remove User= from the service, or add the certificate with 'exports' to {places.config} yourself"
-        )
+    require_root_agent(places)
+    properties = read_unit_properties(AGENT_SERVICE, *_HIDDEN_FOLDERS, *_READ_ONLY_SETTINGS)
     for setting, hidden_folders in _HIDDEN_FOLDERS.items():
         if properties.get(setting) in {"yes", "tmpfs"} and any(map(folder.is_relative_to, hidden_folders)):
             raise Conflict(f"{setting}= hides {folder} from the agent's service: choose another -folder")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 
 import attrs
@@ -10,7 +12,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.run import AgentRunner, AgentRunResult
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.new_host import (
@@ -20,11 +22,15 @@ from acme_manager.agent.setup.new_host import (
     refresh_enrollment,
     submit_enrollment_token,
 )
+from acme_manager.agent.state.matching import match_server_certificates
+from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.observability.metrics import create_metrics_registry
+from acme_manager.common.portable.server_url import API_PATH
+from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 
 
@@ -38,6 +44,7 @@ class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
     enrollment: HostEnrollment
     target: str = DEFAULT_TARGET_ID
     answers: dict[str, str] = {}  # to the target's questions, by flag
+    service_key: str = ""  # of the service or destination that the setup has saved, which a retry changes
 
     @classmethod
     def load(cls, places: AgentInstallation) -> UnfinishedSetup:
@@ -46,6 +53,14 @@ class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
             return msgspec.json.decode(places.unfinished_setup.read_bytes(), type=cls)
         except (FileNotFoundError, msgspec.DecodeError):
             raise Conflict("this host has no unfinished setup to retry: run a new install command") from None
+
+    @classmethod
+    def find_for_service(cls, places: AgentInstallation, key: str) -> UnfinishedSetup | None:
+        """Return the most recent setup if it is unfinished, and has saved this service or destination."""
+        with suppress(Conflict):
+            setup = cls.load(places)
+            return setup if setup.service_key == key else None
+        return None
 
     def save(self, places: AgentInstallation) -> None:
         """Store the setup. Raises OSError."""
@@ -60,6 +75,38 @@ class HostEnroller:
     places: AgentInstallation
     url: str
     tls: AgentFlags
+
+    @classmethod
+    def for_enrolled_host(cls, places: AgentInstallation) -> HostEnroller:
+        """Return the enroller for the server that this host's agent uses."""
+        environ = dict(os.environ)
+        flags = _read_agent_flags(places, environ)
+        urls = environ.get("ACME_MANAGER_URL", DEFAULT_URL) if flags.manager_url == DEFAULT_URL else flags.manager_url
+        return cls(places=places, url=urls.partition(",")[0].rstrip("/").removesuffix(API_PATH), tls=flags)
+
+    async def fetch_installed_enrollments(self) -> Mapping[str, HostEnrollment]:
+        """Return, by identity, what an install command would grant for each of this host's certificates.
+
+        Raises AcmeManagerError.
+        """
+        runner = self.create_agent_runner()
+        config = runner.load_config().config
+        record = (await open_state_file(config.common, read_only=True)).entries
+        async with runner.open_server_client(config.common) as server_client:
+            readable = await server_client.list_certificates()
+        return {
+            identity: HostEnrollment(
+                owner=certificate.owner,
+                names=list(map(str, certificate.identifiers)),
+                entry={"issuer": certificate.issuer, "domain": certificate.domain, "name": certificate.name},
+                token="",
+                key_type=encryption_to_key_type(certificate.encryption),
+                uid=certificate.uid,
+                readable_certificates=readable,
+            )
+            for identity, certificate in match_server_certificates(config, record, readable).items()
+            if identity in config.certificates_by_identity or config.installs_all
+        }
 
     def submit_enrollment_token(
         self, enrollment_token: str, consume: bool = False, error_message: str = ""
@@ -92,7 +139,7 @@ class HostEnroller:
         if gets_new_token:
             pull_only = self.places.has_pull_only_flag() or self.places.has_request_entries()
         else:
-            pull_only = self._read_agent_flags(dict(os.environ)).pull_only
+            pull_only = _read_agent_flags(self.places, dict(os.environ)).pull_only
         return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
 
     def run_agent_once(self, unconfigured_identity: str = "") -> AgentRunResult:
@@ -103,14 +150,14 @@ class HostEnroller:
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""
         environ = dict(os.environ)
-        flags = self._read_agent_flags(environ)
+        flags = _read_agent_flags(self.places, environ)
         return AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
 
-    def _read_agent_flags(self, environ: dict[str, str]) -> AgentFlags:
-        """Return the flags of the agent's service, and add the service's variables to `environ`."""
-        places = self.places
-        files = {"client.config-path": places.config, "client.token-file": places.token}
-        words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
-            [f"-client.config-path={places.config}"], environ
-        )
-        return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
+
+def _read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> AgentFlags:
+    """Return the flags of the agent's service, and add the service's variables to `environ`."""
+    files = {"client.config-path": places.config, "client.token-file": places.token}
+    words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
+        [f"-client.config-path={places.config}"], environ
+    )
+    return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)

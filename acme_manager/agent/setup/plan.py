@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import (
     WEB_SERVER_PROGRAMS,
@@ -16,6 +21,7 @@ from acme_manager.agent.setup.new_host import (
     list_running_config_files,
 )
 from acme_manager.agent.setup.reload_hooks import build_reload_hook, is_superseded_hook
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
@@ -27,11 +33,6 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.service_snippets import NGINX
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
-_DISPLACED_NOTICE = (
-    "{file} is no longer served by {server}. The agent keeps that file up to date for other services: if nothing "
-    "on this host needs the file, remove its entry from the agent's configuration. Delete that certificate on the "
-    "server only if no other host uses it."
-)
 _NO_HOOK_NOTICE = (
     "The agent will not reload {server} after a renewal: set post_cmd_run for the certificate in {config}."
 )
@@ -114,11 +115,27 @@ def plan_host_setup(
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
-        *(_DISPLACED_NOTICE.format(file=file, server=facts.name) for file in displaced),
+        *(_describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
     ]
     if replaces_hook:
         notes.append(f"The certificate's reload command changes: {old_hook} -> {hook}")
     return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)
+
+
+def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
+    """Return advice about a certificate that the web server no longer needs, but other services may."""
+    sentences = [f"{file} is no longer served by {server_name}. The agent keeps that file up to date."]
+    for service in list_local_services(config):
+        if service.export or file not in get_certificate_paths(config.common, service.identity).list_public_paths():
+            continue
+        if not service.is_source_only:
+            command = f"{SERVICE_COMMAND} remove {shlex.quote(service.key)}"
+            sentences.append(f"Unless another program reads the file, run `{command}`.")
+        if service.certificate.exports or service.certificate.destinations:
+            sentences.append("Keep that certificate on the server, because other services or destinations use it.")
+        else:
+            sentences.append("Delete that certificate on the server only if no other host uses it.")
+    return " ".join(sentences)
 
 
 def _plan_web_server_change(server: WebServerDriver, new: NewCertificate) -> WebServerConfigChange:

@@ -1,8 +1,8 @@
-"""Gets the answers to a target's questions from flags, an earlier attempt, the terminal or the defaults."""
+"""Gets the answers to a target's questions from flags, an earlier attempt, the terminal, or the defaults."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from acme_manager.common.config.flag_types import Flag
 from acme_manager.common.errors import make_flag_error
 from acme_manager.common.util.files import read_single_value_file
 from acme_manager.domain.targets.catalogue import load_targets
-from acme_manager.domain.targets.model import Question, Target, TargetGroup, fill_template
+from acme_manager.domain.targets.model import Question, Target, TargetGroup, fill_template, list_placeholders
 
 NO_ANSWER = "none"
 """Declines the default of an optional question."""
@@ -45,14 +45,37 @@ class TargetDialogue:
     `flag_values` and `earlier_values` are keyed by flag. `retry_values` becomes the `earlier_values` of a retry, and
     has the path of a secret's file, never the secret. A retry derives defaults again, because they can depend on a
     corrected answer.
+
+    `current` has the answers of the service or destination that is being changed, by question name. These answers are
+    the defaults, and are not validated, because a manually written configuration may use more than the setup offers.
     """
 
     target: Target
     prompter: SettingPrompter
     flag_values: Mapping[str, str]
     earlier_values: Mapping[str, str] = attrs.field(factory=dict)
+    asks_questions: bool = True  # False: even in a terminal, only flags change the defaults
+    current: dict[str, str] = attrs.field(factory=dict, init=False)
     answers: dict[str, str] = attrs.field(factory=dict, init=False)
     retry_values: dict[str, str] = attrs.field(factory=dict, init=False)
+
+    @property
+    def known_values(self) -> Mapping[str, str]:
+        """The answers so far, and the unvalidated values that later questions will get."""
+        flag_values = {flag: value for flag, value in self.flag_values.items() if value}
+        return {**self.earlier_values, **flag_values, **self.answers}
+
+    def has_changed(self, *names: str) -> bool:
+        """Return True if one of these questions has got an answer other than its current answer."""
+        return any(self.answers[name] != self.current.get(name) for name in names if name in self.answers)
+
+    def describe_answers(self) -> Iterator[str]:
+        """Yield a line for each current answer, with its new value."""
+        for question in self.target.questions:
+            old = self.current.get(question.name)
+            new = self.answers[question.name]
+            if old is not None and (old or new):
+                yield describe_setting(question.name, old, new, is_secret=question.secret)
 
     def ask(self, question: Question, parse: Callable[[str], str] = str, default: str | None = None) -> str:
         """Return the answer as `parse` normalizes it. Raises ConfigInvalid.
@@ -60,17 +83,21 @@ class TargetDialogue:
         `default` replaces the question's default, which is a template over the previous answers.
         """
         if default is None:
-            default = fill_template(question.default, self.answers)
+            default = self._find_default(question)
         flag = f"-{question.flag}"
-        validate = partial(_validate_answer, question, parse)
-        has_default = bool(default) or question.optional
+        validate = partial(_validate_answer, question, parse, self.current.get(question.name))
+        has_default = bool(default) or question.optional or question.name in self.current
         given = self.flag_values.get(question.flag) or self._find_earlier_value(question, default)
         was_answered = has_default and self.earlier_values.get(question.flag) == ""
-        if given:
+        if given == NO_ANSWER and question.optional:
+            answer = ""
+        elif given:
             text = parse_flag_value(flag, _read_secret_file, given) if question.secret else given
             answer = parse_flag_value(flag, validate, text)
-        elif self.prompter.is_interactive and question.asked and not was_answered:
+        elif self.prompter.is_interactive and self.asks_questions and question.asked and not was_answered:
             prompt = _format_prompt(question, default)
+            if question.secret and self.current.get(question.name):
+                prompt = f"{question.prompt} (Enter keeps the current value)"
             answer = prompt_until_valid(
                 flag, prompt, validate, default if has_default else None, hidden=question.secret
             )
@@ -80,21 +107,38 @@ class TargetDialogue:
             placeholder = "FILE" if question.secret else "VALUE"
             raise make_flag_error(flag, f"is missing: add {flag}={placeholder} to answer: {_format_prompt(question)}")
         self.answers[question.name] = answer
-        if answer == default:
+        if answer == default and not (given and self.current):  # a given value may identify the service
             self.retry_values[question.flag] = ""
-        elif not question.secret:
+        elif not (question.secret and answer):
             self.retry_values[question.flag] = answer or NO_ANSWER
         elif given:
             self.retry_values[question.flag] = str(Path(given).resolve())
         return answer
 
+    def _find_default(self, question: Question) -> str:
+        """Return the current answer, unless that answer was derived from another answer that has changed."""
+        current = self.current.get(question.name)
+        sources = list_placeholders(question.default)
+        if current is None or (
+            self.has_changed(*sources) and current == fill_template(question.default, self.answers | self.current)
+        ):
+            return fill_template(question.default, self.answers)
+        return current
+
     def _find_earlier_value(self, question: Question, default: str) -> str:
         """Return the earlier attempt's value. A prompt or a default replaces a secret's file that no longer exists."""
         value = self.earlier_values.get(question.flag, "")
         has_replacement = self.prompter.is_interactive or bool(default)
-        if question.secret and has_replacement and not Path(value).is_file():
+        if question.secret and has_replacement and value != NO_ANSWER and not Path(value).is_file():
             return ""
         return value
+
+
+def describe_setting(name: str, old: str, new: str, *, is_secret: bool = False) -> str:
+    """Return a plan's line with the old and the new value of a setting."""
+    old_text = "(not shown)" if is_secret and old else old or NO_ANSWER
+    new_text = "(new value, not shown)" if is_secret and new else new or NO_ANSWER
+    return f"    {name}: {old_text}" if old == new else f"  * {name}: {old_text} -> {new_text}"
 
 
 def _format_prompt(question: Question, default: str = "") -> str:
@@ -115,7 +159,9 @@ def _read_secret_file(path: str) -> str:
     return secret
 
 
-def _validate_answer(question: Question, parse: Callable[[str], str], text: str) -> str:
+def _validate_answer(question: Question, parse: Callable[[str], str], current: str | None, text: str) -> str:
+    if text == current:
+        return text
     if question.secret:
         return parse(text) if text else ""
     if question.optional and text in {"", NO_ANSWER}:

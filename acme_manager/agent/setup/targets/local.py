@@ -1,55 +1,64 @@
-"""Sets up a service on this host: exports the certificate into the service's folder, reloads, and verifies."""
+"""Sets up or changes a service on this host: saves its settings, and has the agent deploy the certificate."""
 
 from __future__ import annotations
 
 import os
 import pwd
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 from textwrap import indent
 
 import attrs
 import trio
 
-from acme_manager.agent.config.model import AgentConfig, CertificateExport
+from acme_manager.agent.config.model import CertificateExport
+from acme_manager.agent.config.services import LocalService, ServiceSettings, list_local_services
 from acme_manager.agent.files.export_folder import (
     list_export_file_names,
     require_usable_export_folder,
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
-from acme_manager.agent.phases.deployment import ServiceOutcome
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in
-from acme_manager.agent.setup.targets.local_questions import PASSWORD_QUESTION, ask_for_export
+from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.targets.dialogue import describe_setting
+from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION
+from acme_manager.agent.setup.targets.local_questions import CONTAINER_ENGINES, ask_for_service
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult
-from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
-from acme_manager.common.config.yaml_text import append_yaml_block_item, remove_yaml_list_item
-from acme_manager.common.errors import Conflict, InvalidRequest
-from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.targets.model import fill_template
+from acme_manager.domain.targets.restart_hooks import correct_outdated_hook
 
 _START_WAIT_SECONDS = 60.0  # for a service that is configured, but starts slowly
+_ANSWERED_SETTINGS = ("service", "format_password", "owner", "group", "post_cmd_run", "check")
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class LocalTargetPlan:
-    """A new or changed export. `drop_in` is set if the sandbox of the agent's service has to allow the folder."""
+    """A new or changed service. `drop_in` is set if the sandbox of the agent's service has to allow the folder."""
 
     request: TargetRequest
-    export: CertificateExport
-    existing_folders: Sequence[Path]
-    folder_exists: bool  # otherwise the service can't be configured yet
+    existing: LocalService | None
+    settings: ServiceSettings
+    wait_seconds: float
     drop_in: Path | None
+
+    @property
+    def key(self) -> str:
+        """The service's key after the change."""
+        return str(self.settings.folder) if isinstance(self.settings, CertificateExport) else self.settings.identity
 
     @property
     def summary(self) -> Sequence[str]:
         """The changes, and the lines that the service needs."""
-        return [*self._describe_changes(), *self._describe_service_settings()]
+        return [*self._describe_answers(), *self._describe_deployment(), *self._describe_service_settings()]
 
     @property
     def own_files(self) -> Sequence[Path]:
@@ -57,53 +66,85 @@ class LocalTargetPlan:
         return [self.drop_in] if self.drop_in else []
 
     def apply(self, interruption: Interruption) -> TargetResult:
-        """Export the files, reload the service, and verify what the service serves."""
-        export = self.export
-        host = self.request.host
+        """Save the settings, and have the agent write the files, reload the service and verify the service."""
         if self.drop_in:
-            allow_writing(self.drop_in, export.folder)
+            allow_writing(self.drop_in, Path(self.key))
         interruption.check()
-        self._save_export()
-        run = trio.run(host.create_agent_runner().deploy_service, str(export.folder), self._wait_seconds)
-        result = _describe_outcome(run.services[str(export.folder)])
-        problems = run.problems
-        lines = [f"  Its files are in {export.folder}.", *result.lines]
-        if not result.is_complete:
-            lines.append("Configure the service to use these files, or check the service's log.")
-        elif problems:
-            lines += ["\nThe agent also reported these problems on this host:", *problems]
-        return attrs.evolve(result, lines=lines)
+        self._save_settings()
+        runner = self.request.host.create_agent_runner()
+        run = trio.run(partial(runner.deploy_service, self.key, self.wait_seconds, force_hook=self._tests_hook))
+        outcome = run.services[self.key]
+        is_complete = not outcome.error and all(check.ok and not check.lacks_chain for check in outcome.checks.values())
+        lines = [f"  Its files are in {self.key}."] if isinstance(self.settings, CertificateExport) else []
+        if outcome.error:
+            lines.append(f"  The deployment failed: {outcome.error}")
+        elif self.settings.check:
+            lines += starmap(_describe_probe, outcome.checks.items())
+        else:
+            lines.append("  No service was verified, because -check has no address.")
+        if not is_complete:
+            lines.append("Configure the service to use these files, and start the service, or check the service's log.")
+        elif run.problems:
+            lines += ["\nThe agent also reported these problems on this host:", *run.problems]
+        if self.existing and self.existing.key != self.key:  # a handshake can't tell the two folders apart
+            lines.append(f"The files in {self.existing.key} are no longer renewed: point the service to {self.key}.")
+        return TargetResult(lines=lines, is_complete=is_complete)
+
+    def render_config(self) -> str:
+        """Return the agent's configuration with the new settings. Raises Conflict."""
+        identity = self.request.entry.identity
+        existing = self.existing
+        editor = ConfigEditor.load(self.request.host.places, identity)
+        if existing and existing.identity == identity:
+            editor.update(editor.locate_service(existing), _serialize(existing.settings), _serialize(self.settings))
+            return editor.text
+        if existing:
+            editor.remove_item(editor.locate_service(existing))
+        editor.append_item((*editor.locate_entry(identity), "exports"), _serialize(self.settings))
+        return editor.text
 
     @property
-    def _wait_seconds(self) -> float:
-        return _START_WAIT_SECONDS if self.folder_exists else RELOAD_WAIT_SECONDS
+    def _tests_hook(self) -> bool:
+        """Whether the hook runs even if no file changes. Correcting an outdated hook is no reason for a restart."""
+        if self.request.is_install or self.existing is None:
+            return True
+        return self.settings.post_cmd_run not in {self.existing.hook, correct_outdated_hook(self.existing.hook)}
 
-    def _save_export(self) -> None:
+    def _save_settings(self) -> None:
         path = self.request.host.places.config
-        if self.export.format_password not in {"", DEFAULT_JKS_PASSWORD}:
+        if self.settings.format_password not in {"", DEFAULT_JKS_PASSWORD}:
             path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
-        write_config_file_atomically(path, _render_config(self.request, self.export).encode())
+        write_config_file_atomically(path, self.render_config().encode())
 
-    def _describe_changes(self) -> Iterator[str]:
-        export = self.export
-        yield f"The agent will keep these files up to date, with the owner {export.owner or 'root'}:"
-        for name in list_export_file_names(export):
-            yield f"  {export.folder / name}"
-        if export.post_cmd_run:
-            yield f"Now and after each renewal, the agent runs: {export.post_cmd_run}"
-        if export.check:
-            yield f"The setup then waits up to {self._wait_seconds:g} s for the certificate at: {export.check}"
+    def _describe_answers(self) -> Iterator[str]:
+        if self.existing:
+            yield f"The service {self.existing.name} will have these settings (* marks a change):"
+            yield describe_setting("certificate", self.existing.identity, self.request.entry.identity)
+            yield from self.request.dialogue.describe_answers()
+
+    def _describe_deployment(self) -> Iterator[str]:
+        settings = self.settings
+        if isinstance(settings, CertificateExport):
+            owner = f"with the owner {settings.owner}" if settings.owner else "and keep their owner (at first, root)"
+            yield f"The agent will keep these files up to date, {owner}:"
+            for name in list_export_file_names(settings):
+                yield f"  {settings.folder / name}"
+        if settings.post_cmd_run:
+            occasion = "Now and after each renewal" if self._tests_hook else "Whenever the files change"
+            yield f"{occasion}, the agent runs: {settings.post_cmd_run}"
+        if settings.check:
+            yield f"This command then waits up to {self.wait_seconds:g} s for the certificate at: {settings.check}"
         if self.drop_in:
             yield f"{self.drop_in} will let the agent's sandboxed service write the folder."
-        for folder in self.existing_folders:
-            if folder == export.folder:
-                yield "These settings replace the folder's previous settings."
-            else:
-                yield f"The certificate's export to {folder} stays in place."
 
     def _describe_service_settings(self) -> Iterator[str]:
-        values = dict(self.request.dialogue.answers)
-        if self.export.format_password != DEFAULT_JKS_PASSWORD:
+        dialogue = self.request.dialogue
+        if PASSWORD_QUESTION in dialogue.current and dialogue.has_changed(PASSWORD_QUESTION):
+            yield "Put the new password into the service's configuration first, or the service can't open the keystore."
+        if not (self.request.is_install or dialogue.has_changed("folder", PASSWORD_QUESTION)):
+            return
+        values = dict(dialogue.answers)
+        if self.settings.format_password != DEFAULT_JKS_PASSWORD:
             values[PASSWORD_QUESTION] = "YOUR_PASSWORD"
         for step in self.request.target.steps:
             yield f"\n{step.where}:"
@@ -114,36 +155,39 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     """Ask the target's questions, and check the answers against this host. Raises AcmeManagerError and OSError."""
     places = request.host.places
     config = places.load_config(pull_only=True)
-    entry = config.certificates_by_identity.get(request.entry.identity)
-    existing = {export.folder: export for export in entry.exports} if entry else {}
-    export = ask_for_export(request, existing)
-    if export.post_cmd_run and places.config.exists() and not config.common.cmd_enabled:
+    services = list_local_services(config)
+    existing, settings = ask_for_service(request, services)
+    if settings.post_cmd_run and places.config.exists() and not config.common.cmd_enabled:
         raise Conflict(f"the agent can't reload the service: set 'cmd_enabled: true' in 'common' of {places.config}")
-    _require_free_folder(export, request, config)
-    require_usable_export_folder(export)
-    _require_owner_access(export, is_mounted="container" in request.dialogue.answers)
-    _render_config(request, export)  # fails if the file's YAML style prevents the edit
-    drop_in = plan_sandbox_drop_in(places, export.folder)
-    return LocalTargetPlan(
-        request=request,
-        export=export,
-        existing_folders=list(existing),
-        folder_exists=export.folder.exists(),
-        drop_in=drop_in,
+    if existing and existing.identity != request.entry.identity and not request.replaces_certificate:
+        raise Conflict(
+            f"the service {existing.name} has the certificate '{existing.identity}' in {existing.key}. To switch that "
+            "service to this certificate, add -replace. For another service, choose another -folder"
+        )
+    drop_in = None
+    wait_seconds = _START_WAIT_SECONDS
+    if isinstance(settings, CertificateExport):
+        _require_free_folder(settings, request, [service for service in services if service != existing])
+        require_usable_export_folder(settings)
+        if request.dialogue.has_changed("folder", "owner"):
+            controls_container = any(engine in settings.post_cmd_run for engine in CONTAINER_ENGINES)
+            _require_owner_access(settings, is_mounted=controls_container or "container" in request.dialogue.answers)
+        drop_in = plan_sandbox_drop_in(places, settings.folder)
+        if not (existing or settings.folder.exists()):  # so the service can't be configured yet
+            wait_seconds = RELOAD_WAIT_SECONDS
+    plan = LocalTargetPlan(
+        request=request, existing=existing, settings=settings, wait_seconds=wait_seconds, drop_in=drop_in
     )
+    plan.render_config()  # fails if the file's YAML style prevents the edit
+    return plan
 
 
-def _require_free_folder(export: CertificateExport, request: TargetRequest, config: AgentConfig) -> None:
+def _require_free_folder(export: CertificateExport, request: TargetRequest, others: Sequence[LocalService]) -> None:
     if export.folder.is_relative_to(request.host.places.get_certificate_dir()):
         raise Conflict(f"{export.folder} is in the agent's own certificate_dir: choose another -folder")
-    for entry in config.certificates:
-        for other in entry.exports:
-            keeps_files = set(list_export_file_names(other)) <= set(list_export_file_names(export))
-            if other.folder == export.folder and not (entry.identity == request.entry.identity and keeps_files):
-                raise Conflict(
-                    f"{export.folder} has files of the certificate '{entry.identity}', which would no longer be "
-                    f"renewed: choose another -folder, or remove that export from {request.host.places.config}"
-                )
+    for other in others:
+        if other.key == str(export.folder):
+            raise Conflict(f"{export.folder} has the files of the service {other.name}: choose another -folder")
 
 
 def _require_owner_access(export: CertificateExport, *, is_mounted: bool) -> None:
@@ -161,37 +205,14 @@ def _require_owner_access(export: CertificateExport, *, is_mounted: bool) -> Non
             raise Conflict(f"the user {export.owner} can't enter {folder}: allow that, or choose another -folder")
 
 
-def _render_config(request: TargetRequest, export: CertificateExport) -> str:
-    """Return the agent's configuration with this export, in place of an earlier export to the same folder."""
-    places = request.host.places
-    text = places.render_config_with_certificate({"install": request.entry.identity}, {})
-    entries = load_yaml_text(text)["certificate"]
-    entry_index = list(map(get_entry_file_stem, entries)).index(request.entry.identity)
-    key_path = ("certificate", entry_index, "exports")
-    values = {**attrs.asdict(export), "folder": str(export.folder), "formats": list(map(str, export.formats))}
-    settings = {name: value for name, value in values.items() if value}
-    earlier_exports = entries[entry_index].get("exports") or []
-    if settings in earlier_exports:
-        return text
-    try:
-        text = append_yaml_block_item(text, key_path, settings)
-        for index, earlier in enumerate(earlier_exports):
-            if Path(earlier["folder"]) == export.folder:
-                text = remove_yaml_list_item(text, key_path, index)
-    except InvalidRequest as error:
-        raise Conflict(f"'{error.where}' in {places.config} {error}") from None
-    return text
-
-
-def _describe_outcome(outcome: ServiceOutcome) -> TargetResult:
-    if outcome.error:
-        return TargetResult(lines=[f"  The deployment failed: {outcome.error}"], is_complete=False)
-    if not outcome.checks:
-        return TargetResult(lines=["  No service was verified, because -check has no address."], is_complete=True)
-    return TargetResult(
-        lines=[_describe_probe(address, result) for address, result in outcome.checks.items()],
-        is_complete=all(result.ok and not result.lacks_chain for result in outcome.checks.values()),
-    )
+def _serialize(settings: ServiceSettings) -> Mapping[str, object]:
+    """Return the settings that the answers decide, as the configuration spells them. Empty settings are left out."""
+    values = {
+        "folder": str(settings.folder) if isinstance(settings, CertificateExport) else "",
+        "formats": list(map(str, settings.formats)),
+        **{name: getattr(settings, name) for name in _ANSWERED_SETTINGS},
+    }
+    return {name: value for name, value in values.items() if value}
 
 
 def _describe_probe(address: str, result: TlsProbeResult) -> str:

@@ -1,72 +1,121 @@
-"""Validates the answers for a target on this host, and turns the answers into an export."""
+"""Validates the answers for a target on this host, and turns the answers into a service's settings."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
-from acme_manager.agent.config.model import CertificateExport, CertificateFileFormat, parse_check_addresses
+import attrs
+
+from acme_manager.agent.config.model import (
+    CertificateExport,
+    CertificateFileFormat,
+    parse_check_addresses,
+    parse_service_name,
+)
+from acme_manager.agent.config.services import LocalService, ServiceSettings, derive_service_name
+from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.hooks.command import HookCommand
-from acme_manager.agent.setup.agent_service import read_unit_properties
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.local_existing import (
+    PASSWORD_QUESTION,
+    find_existing_service,
+    get_unit_or_container,
+    has_default_hook,
+    read_service_answers,
+)
+from acme_manager.agent.setup.targets.local_owners import find_container_user, find_unit_user, read_key_owner
 from acme_manager.agent.setup.targets.model import TargetRequest
-from acme_manager.common.installation.host_commands import HostCommandFailed, find_executable
-from acme_manager.domain.targets.model import Question, fill_template
+from acme_manager.common.installation.host_commands import find_executable
+from acme_manager.domain.targets.model import Question, fill_template, list_placeholders
 
-PASSWORD_QUESTION = "keystore-password"  # noqa: S105 a name
-_ENGINES = ("docker", "podman")
+_DEFAULT_HOOK_ANSWER = "default"
+CONTAINER_ENGINES = ("docker", "podman")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]*")
 _FOLDER = re.compile(r"(/[\w.@+-]+)+")  # needs no quotes in any service's configuration
 
 
-def ask_for_export(request: TargetRequest, existing: Mapping[Path, CertificateExport]) -> CertificateExport:
-    """Ask the target's questions. `existing` has the certificate's exports by folder. Raises ConfigInvalid."""
+def ask_for_service(
+    request: TargetRequest, services: Sequence[LocalService]
+) -> tuple[LocalService | None, ServiceSettings]:
+    """Ask the target's questions. Return the existing service, if any, and the new settings. Raises ConfigInvalid."""
     dialogue = request.dialogue
+    parsers = dict(_PARSERS)
+    parsers["reload-command"] = partial(_parse_reload_command, dialogue)
+    existing = None
     for question in request.target.questions:
-        dialogue.ask(question, _PARSERS.get(question.name, _parse_name), _find_default(question, request, existing))
-    answers = dialogue.answers
+        existing = existing or find_existing_service(request, services)
+        if existing:
+            dialogue.current.update(read_service_answers(existing, request.target))
+        dialogue.ask(question, parsers.get(question.name, _parse_name), _find_default(question, request, existing))
+    return existing, _build_settings(dialogue, existing)
+
+
+def _build_settings(dialogue: TargetDialogue, existing: LocalService | None) -> ServiceSettings:
+    answers = dialogue.current | dialogue.answers
+    settings = existing.settings if existing else CertificateExport(folder=Path(answers["folder"]))
+    if isinstance(settings, CertificateExport):
+        settings = attrs.evolve(settings, folder=Path(answers["folder"]))
     owner, _, group = answers.get("owner", "").partition(":")
-    return CertificateExport(
-        folder=Path(answers["folder"]),
-        formats=tuple(map(CertificateFileFormat, request.target.formats)),
+    settings = attrs.evolve(
+        settings,
+        formats=tuple(dict.fromkeys([*settings.formats, *map(CertificateFileFormat, dialogue.target.formats)])),
         format_password=answers.get(PASSWORD_QUESTION, ""),
         owner=owner,
         group=group,
         post_cmd_run=answers["reload-command"],
         check=answers["check"],
     )
+    name = answers.get("name", "")  # stays, although the folder or the hook from which it was derived may change
+    if dialogue.has_changed("service", "container") and not dialogue.has_changed("name"):
+        name = get_unit_or_container(answers)
+    if name != (settings.service or derive_service_name(settings)):
+        with suppress(ValueError):  # a derived name can have characters that `service` does not allow
+            return attrs.evolve(settings, service=parse_service_name(name))
+    return settings
 
 
-def _find_default(question: Question, request: TargetRequest, existing: Mapping[Path, CertificateExport]) -> str | None:
-    """Return a default that depends on the target or on this host; None for the question's own default."""
-    answers = request.dialogue.answers
+def _find_default(question: Question, request: TargetRequest, existing: LocalService | None) -> str | None:
+    """Return a default that depends on the target or on this host; None for the dialogue's default."""
+    dialogue = request.dialogue
     match question.name:
-        case "engine":
-            return next(filter(find_executable, _ENGINES), None)
-        case "owner" if "service" in answers:
-            return _find_service_user(answers["service"])
-        case "reload-command":
-            return fill_template(request.target.hook, {name: shlex.quote(text) for name, text in answers.items()})
-        case "check":
-            return fill_template(request.target.check, answers)
-    if question.name == PASSWORD_QUESTION and Path(answers["folder"]) in existing:
-        return existing[Path(answers["folder"])].format_password or None
+        case "engine" if "engine" not in dialogue.current:
+            return next(filter(find_executable, CONTAINER_ENGINES), None)
+        case "folder" if existing:  # the service may use the folder already
+            return existing.key
+        case "owner" if not dialogue.known_values.get("owner"):
+            return dialogue.current.get("owner") or _propose_owner(request, existing)
+        case "reload-command" if existing is None or has_default_hook(existing, request.target):
+            if request.is_install or dialogue.has_changed(*list_placeholders(request.target.hook)):
+                return _build_default_hook(dialogue)
+        case "check" if existing is None:
+            return fill_template(request.target.check, dialogue.answers)
     return None
 
 
-def _find_service_user(service: str) -> str | None:
-    """Return the user of a systemd service; None, with a printed notice, if systemd does not know the service."""
-    with suppress(HostCommandFailed):
-        properties = read_unit_properties(service, "LoadState", "User")
-        if properties.get("LoadState") == "loaded":
-            return properties.get("User") or "root"
-        notice = f"systemd can't load the service '{service}'. Check the name, or give an owner and a reload command."
-        print(notice, flush=True)  # noqa: T201 part of the dialogue
-    return None
+def _propose_owner(request: TargetRequest, existing: LocalService | None) -> str:
+    """Return an owner for a service without a configured owner. Whoever can read the existing key keeps that right."""
+    dialogue = request.dialogue
+    answers = dialogue.answers
+    if existing and existing.export:
+        key_owner = read_key_owner(existing.export.folder / list_export_file_names(existing.export)[0])
+        if key_owner:
+            return key_owner if dialogue.has_changed("folder") else ""
+    if not (request.is_install or dialogue.has_changed("service", "container")):
+        return ""
+    if "container" in answers:
+        return find_container_user(answers["engine"], answers["container"])
+    return find_unit_user(answers["service"]) if "service" in answers else ""
+
+
+def _build_default_hook(dialogue: TargetDialogue) -> str:
+    return fill_template(dialogue.target.hook, {name: shlex.quote(text) for name, text in dialogue.answers.items()})
 
 
 def _parse_name(text: str) -> str:
@@ -76,8 +125,8 @@ def _parse_name(text: str) -> str:
 
 
 def _parse_engine(text: str) -> str:
-    if text not in _ENGINES:
-        raise ValueError(f"must be {' or '.join(_ENGINES)}")
+    if text not in CONTAINER_ENGINES:
+        raise ValueError(f"must be {' or '.join(CONTAINER_ENGINES)}")
     return text
 
 
@@ -103,8 +152,12 @@ def _parse_password(text: str) -> str:
     return text
 
 
-def _parse_reload_command(text: str) -> str:
+def _parse_reload_command(dialogue: TargetDialogue, text: str) -> str:
     """Return a hook that does what the text does in a shell, whatever the agent's `cmd_shell` setting is."""
+    if text == _DEFAULT_HOOK_ANSWER:
+        text = _build_default_hook(dialogue)
+        if not text:
+            raise ValueError("has no default for this service: enter the command")
     shlex.split(text)  # rejects an unclosed quote
     command = HookCommand(text=text, timeout=0)
     if command.first_typographic_character:
@@ -124,6 +177,6 @@ _PARSERS: Mapping[str, Callable[[str], str]] = {
     "folder": _parse_folder,
     "owner": _parse_owner,
     PASSWORD_QUESTION: _parse_password,
-    "reload-command": _parse_reload_command,
+    "name": parse_service_name,
     "check": parse_check_addresses,
 }

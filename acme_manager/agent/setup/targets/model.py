@@ -24,6 +24,9 @@ class TargetRequest:
     host: HostEnroller
     enrollment: HostEnrollment
     entry: EnrolledEntry
+    existing_key: str = ""  # of the service or destination to change; empty: the answers tell whether one exists
+    replaces_certificate: bool = False  # the existing service or destination may have another certificate
+    is_install: bool = True  # False: `service change`, which reloads or delivers only if a change needs that
 
 
 @attrs.frozen(kw_only=True)
@@ -37,6 +40,10 @@ class TargetResult:
 
 class TargetPlan(Protocol):
     """The changes that connect an installed certificate to a target."""
+
+    @property
+    def key(self) -> str:
+        """The key of the service, or the name of the destination, after the change."""
 
     @property
     def summary(self) -> Sequence[str]:

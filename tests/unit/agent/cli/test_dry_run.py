@@ -37,6 +37,10 @@ DESTRUCTIVE = {
         ("setup -server=https://acme.test -web-server=none -yes", "client-config.yml"),
         ("setup -undo -yes", "Delete {folder}/root/etc/acme-manager/token"),
     ],
+    "service": [
+        ("service change www -reload-command=true -yes", "none -> true"),
+        ("service remove nas -yes", "removes nas"),
+    ],
     "upgrade": [("upgrade", "would upgrade")],
 }
 READ_ONLY = {
@@ -77,12 +81,17 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
     )
     monkeypatch.setattr("acme_manager.agent.run.SystemClock", lambda: host.clock)
     monkeypatch.setenv("ACME_MANAGER_TOKEN", encode_bearer_token("t", "s"))
+    places = AgentInstallation(folder)
+    places.config.parent.mkdir(parents=True)
+    places.config.symlink_to(folder / "client-config.yml")
+    places.token.write_text(encode_bearer_token("t", "s"))
     prepare_setup(host, monkeypatch)
     prepare_upgrade(host, monkeypatch)
 
     def run_command_line(line: str) -> str:
         words = line.format(folder=folder).split()
-        own_files = f"-root={folder}/root" if "setup" in words else f"-client.config-path={folder}/client-config.yml"
+        root = {"setup": folder / "root", "service": folder}.get(words[0])
+        own_files = f"-root={root}" if root else f"-client.config-path={folder}/client-config.yml"
         try:
             main([*words, own_files])
         except SystemExit as exit_request:

@@ -18,7 +18,7 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.targets import local_questions
+from acme_manager.agent.setup.targets import local_owners
 from acme_manager.agent.verification import verifier
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.cli import prompts
@@ -49,7 +49,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
     monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda *_: enrollment)
     monkeypatch.setattr(HostEnroller, "run_agent_once", install_files)
-    monkeypatch.setattr(local_questions, "read_unit_properties", lambda *_: {"LoadState": "loaded"})
+    monkeypatch.setattr(local_owners, "read_unit_properties", lambda *_: {"LoadState": "loaded"})
     monkeypatch.setattr(ServerListCache, "fetch_list", AsyncMock(side_effect=ServerUnavailable("no server")))
     monkeypatch.setattr(verifier, "verify_served_certificate", AsyncMock(return_value=TlsProbeResult(ok=False)))
 
@@ -159,7 +159,7 @@ def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, sett
 
 
 def test_mistyped_service_is_named(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_questions, "read_unit_properties", lambda *_: {"LoadState": "not-found"})
+    monkeypatch.setattr(local_owners, "read_unit_properties", lambda *_: {"LoadState": "not-found"})
     assert "systemd can't load the service 'shoop'" in setup("-target=java", "-service=shoop")[1]
 
 

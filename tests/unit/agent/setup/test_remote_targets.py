@@ -11,10 +11,12 @@ import pytest
 from acme_manager.agent.config.destination_checks import describe_missing_variables
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import Destination
+from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.remote import authentication
-from acme_manager.agent.setup.targets.remote.answers import ask_for_variables
+from acme_manager.agent.setup.targets.remote.answers import ask_for_variables, ask_open_questions
 from acme_manager.agent.setup.targets.remote.draft import DestinationDraft
+from acme_manager.agent.setup.targets.remote.existing import read_destination_answers
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import ConfigInvalid, Conflict
 from acme_manager.domain.targets.catalogue import load_targets, require_target
@@ -35,14 +37,17 @@ def test_answers_become_a_valid_destination_without_secrets(target: Target, tmp_
         if question.asked and not question.default and question.name != "check"
     }
     dialogue = TargetDialogue(target=target, prompter=SettingPrompter(is_interactive=False), flag_values=flags)
-    env = {**ask_for_variables(dialogue), "ACMESH_HOOK": target.acmesh_hook}
+    ask_open_questions(dialogue, target.questions)
+    env = {**ask_for_variables(dialogue, target.env), "ACMESH_HOOK": target.acmesh_hook}
     destination = Destination(name="nas", program=target.program, env=env, check=dialogue.answers["check"])
     apply_within = target.apply_within if destination.check else ""
     draft = DestinationDraft(
         destination=destination, secret_variables=target.secret_variables, apply_within=apply_within
     )
     draft.write_files(tmp_path)
-    text = draft.add_to_config("common: {certificate_dir: /certs}\ncertificate:\n  - install: www\n", "www", tmp_path)
+    editor = ConfigEditor("common: {certificate_dir: /certs}\ncertificate:\n  - install: www\n", ["www"])
+    draft.add_to_config(editor, "www", tmp_path)
+    text = editor.text
     config_file = tmp_path / "config.yml"
     config_file.write_text(text)
 
@@ -50,7 +55,7 @@ def test_answers_become_a_valid_destination_without_secrets(target: Target, tmp_
     assert loaded.strict_warnings == loaded.unknown_keys == ()
     assert describe_missing_variables(loaded.config.destinations["nas"]) == ""
     assert SECRET not in f"{text} {dialogue.retry_values}"
-    assert draft.add_to_config(text, "www", tmp_path) == text
+    assert read_destination_answers(destination, target).items() <= {**dialogue.answers, "name": "nas"}.items()
     if "address" in dialogue.answers:
         assert urlsplit(fill_template(target.login_url, dialogue.answers)).hostname == ANSWERS["address"]
 

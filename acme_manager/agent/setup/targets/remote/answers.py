@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv6Address
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.remote.existing import fill_answers
 from acme_manager.common.cli.prompts import parse_flag_value
 from acme_manager.common.config.dotenv import read_dotenv
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.targets.destination_questions import CHECK, NAME, VARIABLES
-from acme_manager.domain.targets.model import fill_template
+from acme_manager.domain.targets.model import Question, list_placeholders
 
 _HOST_PATTERN = re.compile(r"\w[\w.-]*", re.ASCII)
 _MAX_PORT = 65535
@@ -30,14 +31,25 @@ def read_extra_variables(dialogue: TargetDialogue) -> Mapping[str, str]:
     return parse_flag_value(f"-{VARIABLES.flag}", lambda path: read_dotenv(Path(path), literal=True), file)
 
 
-def ask_for_variables(dialogue: TargetDialogue) -> Mapping[str, str]:
-    """Ask the target's questions, and return the variables that are not empty. Raises ConfigInvalid."""
-    for question in dialogue.target.questions:
-        dialogue.ask(question, _parse_local_file if question.local_file else _PARSERS.get(question.name, str))
-    variables = {name: fill_template(template, dialogue.answers) for name, template in dialogue.target.env.items()}
+def ask_for_variables(dialogue: TargetDialogue, names: Collection[str]) -> Mapping[str, str]:
+    """Ask the open questions behind these variables, and return the variables that are not empty.
+
+    Raises ConfigInvalid.
+    """
+    templates = {name: template for name, template in dialogue.target.env.items() if name in names}
+    needed = {placeholder for template in templates.values() for placeholder in list_placeholders(template)}
+    ask_open_questions(dialogue, [question for question in dialogue.target.questions if question.name in needed])
+    variables = {name: fill_answers(template, dialogue.answers) for name, template in templates.items()}
     if "SSH_HOST" in variables:  # ssh takes an IPv6 address without brackets
-        variables["SSH_HOST"] = variables["SSH_HOST"].replace("@[", "@").removesuffix("]")
+        variables["SSH_HOST"] = variables["SSH_HOST"].replace("[", "").removesuffix("]")
     return {name: value for name, value in variables.items() if value}
+
+
+def ask_open_questions(dialogue: TargetDialogue, questions: Iterable[Question]) -> None:
+    """Ask the questions that have no answer yet. Raises ConfigInvalid."""
+    for question in questions:
+        if question.name not in dialogue.answers:
+            dialogue.ask(question, _parse_local_file if question.local_file else _PARSERS.get(question.name, str))
 
 
 def _parse_address(text: str) -> str:

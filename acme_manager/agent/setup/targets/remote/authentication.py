@@ -6,7 +6,7 @@ import hashlib
 import socket
 import ssl
 from base64 import b64decode, b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,8 +44,8 @@ def confirm_host_key(dialogue: TargetDialogue, host: str, port: int, known_hosts
     return f"{address} {key_type} {key}"
 
 
-def confirm_device_certificate(dialogue: TargetDialogue, host: str, port: int) -> str:
-    """Return the key pin of a certificate that this host trusts, or that the user confirms. Raises Conflict."""
+def confirm_device_certificate(dialogue: TargetDialogue, host: str, port: int, known_pins: Collection[str]) -> str:
+    """Return the key pin of a certificate that is known or trusted, or that the user confirms. Raises Conflict."""
     address = ProbeTarget(host=host, port=port, min_timeout=_CONNECT_TIMEOUT_SECONDS)
     expected = dialogue.answers[FINGERPRINT.name]
     pem = "" if expected else _fetch_trusted_certificate(host, port)
@@ -54,6 +54,9 @@ def confirm_device_certificate(dialogue: TargetDialogue, host: str, port: int) -
             leaf = trio.run(fetch_served_certificate, address, host)
         except (TlsUnavailable, ProbeInconclusive) as error:
             raise Conflict(f"the TLS connection to {address} failed: {error}. {_CONNECTION_ADVICE}") from None
+        pin = compute_public_key_pin(extract_leaf_public_key(leaf.pem))
+        if pin in known_pins and not expected:
+            return pin
         _confirm_fingerprint(
             dialogue,
             f"{address} has a certificate from {leaf.issuer!r}",
@@ -61,7 +64,7 @@ def confirm_device_certificate(dialogue: TargetDialogue, host: str, port: int) -
             "Compare it with the SHA-256 fingerprint that the device shows for its certificate.",
             is_expected=expected.replace(":", "").replace(" ", "").lower() == leaf.fingerprint.hex(),
         )
-        pem = leaf.pem
+        return pin
     return compute_public_key_pin(extract_leaf_public_key(pem))
 
 

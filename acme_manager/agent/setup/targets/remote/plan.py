@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from http.client import HTTPS_PORT
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import attrs
 import trio
-from msgspec.structs import replace
 
 from acme_manager.agent.config.destination_checks import find_catalogue_entry
-from acme_manager.agent.config.model import AgentConfig, Destination
+from acme_manager.agent.config.model import AgentConfig, Destination, InstallEntry
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.destinations.program import PROGRAMS_NEEDING_LIBRARIES, DestinationProgramFailed
+from acme_manager.agent.destinations.program import DestinationProgramFailed
 from acme_manager.agent.destinations.results import DestinationStatus
 from acme_manager.agent.destinations.targets import get_target
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.targets.dialogue import describe_setting
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
-from acme_manager.agent.setup.targets.remote.answers import ask_for_variables, read_extra_variables
 from acme_manager.agent.setup.targets.remote.authentication import (
     SSH_PORT,
     confirm_device_certificate,
@@ -29,39 +30,45 @@ from acme_manager.agent.setup.targets.remote.authentication import (
 from acme_manager.agent.setup.targets.remote.draft import (
     KNOWN_HOSTS_VARIABLE,
     DestinationDraft,
-    choose_destination_name,
-    require_no_other_certificate,
+    require_free_slot,
 )
-from acme_manager.agent.setup.targets.remote.trial import preview_delivery, require_prerequisites
+from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
+from acme_manager.agent.setup.targets.remote.moves import move_target
+from acme_manager.agent.setup.targets.remote.questions import ask_for_destination
+from acme_manager.agent.setup.targets.remote.trial import preview_delivery
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.state.matching import complete_install_entries
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.common.cli.prompts import is_secret_variable
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, make_flag_error
-from acme_manager.common.util.files import read_text_file
-from acme_manager.domain.targets.destination_questions import CHECK, FINGERPRINT, NAME, VARIABLES
-from acme_manager.domain.targets.model import ACMESH_HOOK_VARIABLE, fill_template
-from acme_manager.domain.times import parse_prometheus_duration
+from acme_manager.domain.targets.destination_questions import FINGERPRINT
+from acme_manager.domain.targets.model import fill_template, list_placeholders
 
-_SDK_PROGRAM_FOLDER = "opt/acme-manager-sdk/bin"  # the programs' advice for a missing library creates this folder
 _SYSTEM_KNOWN_HOSTS_FILES = ("root/.ssh/known_hosts", "etc/ssh/ssh_known_hosts")
 _PIN_VARIABLE = "TLS_PINNED_KEY"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class DestinationPlan:
-    """Adds one destination to the entry `identity`, or replaces the destination of the same name."""
+    """Adds a destination to the entry `identity`, or changes a destination of the entry `previous_identity`."""
 
     host: HostEnroller
     identity: str
+    previous_identity: str
     draft: DestinationDraft
+    obsolete_files: Collection[Path]
+    delivers: bool
     summary: Sequence[str]
+
+    @property
+    def key(self) -> str:
+        """The destination's name."""
+        return self.draft.destination.name
 
     @property
     def own_files(self) -> Sequence[Path]:
         """The files with the login and the host key."""
-        return list(self.draft.list_files(self.host.places.destination_logins))
+        return [*self.draft.list_files(self.host.places.destination_logins), *self.obsolete_files]
 
     def apply(self, interruption: Interruption) -> TargetResult:
         """Deliver, verify, and store the destination. Raises AcmeManagerError and OSError.
@@ -69,101 +76,147 @@ class DestinationPlan:
         Once the other system has the certificate, the destination is stored in any case, so that renewals follow.
         """
         places = self.host.places
-        config = self.draft.add_to_config(read_text_file(places.config), self.identity, places.destination_logins)
+        editor = ConfigEditor.load(places, self.identity)
+        if self.previous_identity != self.identity:
+            editor.detach_destination(self.previous_identity, self.key)
+        self.draft.add_to_config(editor, self.identity, places.destination_logins)
         interruption.check()
         with self.draft.open_for_trial() as destination:
-            try:
-                status, program_state = trio.run(self._deliver, destination)
-            except DestinationProgramFailed as error:
-                raise Conflict(
-                    f"the delivery to {destination.name} failed: {error}\nThe destination and its login were not saved."
-                ) from None
+            result = trio.run(self._deploy, destination)
         self.draft.write_files(places.destination_logins)
-        write_config_file_atomically(places.config, config.encode())
-        setup = UnfinishedSetup.load(places)  # a retry with other answers has to replace this destination
-        replace(setup, answers={**setup.answers, NAME.flag: destination.name}).save(places)
+        write_config_file_atomically(places.config, editor.text.encode())
+        for file in self.obsolete_files:
+            file.unlink(missing_ok=True)
         self.host.run_agent_once()  # reports the destination to the server
-        result = _describe_result(status)
-        return attrs.evolve(result, lines=[*result.lines, *_describe_next_step(destination, program_state)])
+        return result
 
-    async def _deliver(self, destination: Destination) -> tuple[DestinationStatus, object]:
-        """Return the result of a delivery, and the state that the destination's program has saved."""
+    async def _deploy(self, destination: Destination) -> TargetResult:
         runner = self.host.create_agent_runner()
         config = runner.load_config().config
+        if self.identity not in config.certificates_by_identity:  # -client.pull-only needs no entry
+            config = attrs.evolve(config, certificates=(*config.certificates, InstallEntry(install=self.identity)))
         state_file = await open_state_file(config.common)
         async with runner.open_server_client(config.common) as server_client:
             config = complete_install_entries(config, state_file.entries, {})
             context = RunContext(config, server_client, state_file, runner.metrics, runner.clock)
             configured = config.certificates_by_identity[self.identity]
-            status = await runner.create_delivery_pass(context).deliver_to_new_destination(configured, destination)
-            return status, get_target(context.state, destination, configured).program_state
+            delivery_pass = runner.create_delivery_pass(context)
+            if not self.delivers:
+                return _describe_result(await delivery_pass.verify_without_delivery(configured, destination))
+            await state_file.apply_change(partial(move_target, self.key, self.previous_identity, self.identity))
+            try:
+                status = await delivery_pass.deliver_to_new_destination(configured, destination)
+            except DestinationProgramFailed as error:
+                failure = f"the delivery to {destination.name} failed: {error}"
+            else:
+                result = _describe_result(status)
+                program_state = get_target(context.state, destination, configured).program_state
+                return attrs.evolve(result, lines=[*result.lines, *_describe_next_step(destination, program_state)])
+            await state_file.apply_change(partial(move_target, self.key, self.identity, self.previous_identity))
+        subject = "The new settings" if self.draft.existing else "The destination and its login"
+        raise Conflict(f"{failure}\n{subject} were not saved.")
 
 
 def plan_destination(request: TargetRequest) -> DestinationPlan:
     """Ask for the address and the login, authenticate the other system, and test the login. Raises AcmeManagerError."""
-    config = request.host.places.load_config(pull_only=True)
-    draft = _authenticate_system(request, _ask_for_destination(request, config))
-    with draft.open_for_trial() as destination:
-        preview = trio.run(preview_delivery, request, config, destination)
-    summary = [preview, *_describe_plan(request, config, draft)]
-    return DestinationPlan(host=request.host, identity=request.entry.identity, draft=draft, summary=summary)
-
-
-def _ask_for_destination(request: TargetRequest, config: AgentConfig) -> DestinationDraft:
-    target = request.target
+    places = request.host.places
     identity = request.entry.identity
-    extra_variables = read_extra_variables(request.dialogue)
-    env = {**_build_program_variables(request), **extra_variables}
-    destination = Destination(name=target.id, program=target.program, env=env)
-    trio.run(require_prerequisites, destination)
-
-    variables = ask_for_variables(request.dialogue)
-    for name in extra_variables.keys() & variables.keys():
-        if extra_variables[name] != variables[name]:
-            raise make_flag_error(f"-{VARIABLES.flag}", f"sets {name}, which the setup sets itself: remove that line")
-    answers = request.dialogue.answers
-    apply_within = target.apply_within if answers[CHECK.name] else ""
-    destination = attrs.evolve(
-        destination,
-        env={**env, **variables},
-        check=answers[CHECK.name],
-        apply_within=parse_prometheus_duration(apply_within) if apply_within else 0.0,
+    config = places.load_config(pull_only=True)
+    draft = ask_for_destination(request, config)
+    previous_identity = _find_previous_identity(request, config, draft.destination.name)
+    require_free_slot(config, identity, draft.destination)
+    summary = list(_describe_answers(request, draft, previous_identity))
+    delivers = _needs_delivery(request, draft)
+    if delivers:
+        state = trio.run(partial(open_state_file, config.common, read_only=True)).state
+        recorded = state.targets.get(draft.destination.name, {}).get(previous_identity) if draft.existing else None
+        draft = _authenticate_system(request, draft, recorded.key_pins if recorded else ())
+        with draft.open_for_trial() as destination:
+            summary.append(trio.run(preview_delivery, request, config, destination, recorded))
+        summary += _describe_plan(request, config, draft)
+    else:
+        summary.append("The agent delivers again only if the check does not show the certificate.")
+        summary += request.target.warnings
+    return DestinationPlan(
+        host=request.host,
+        identity=identity,
+        previous_identity=previous_identity,
+        draft=draft,
+        obsolete_files=draft.list_obsolete_files(config, places.destination_logins),
+        delivers=delivers,
+        summary=summary,
     )
-    suggestion = f"{target.id}-{answers.get('address', request.enrollment.names[0])}"
-    name = answers[NAME.name] or choose_destination_name(config, identity, destination, suggestion)
-    destination = attrs.evolve(destination, name=name)
-    require_no_other_certificate(config, identity, destination)
-    secret_variables = target.secret_variables.union(filter(is_secret_variable, extra_variables))
-    return DestinationDraft(destination=destination, secret_variables=secret_variables, apply_within=apply_within)
 
 
-def _build_program_variables(request: TargetRequest) -> Mapping[str, str]:
-    """Return the variables that depend on no answer."""
-    target = request.target
-    sdk_folder = request.host.places.path.absolute() / _SDK_PROGRAM_FOLDER
-    if target.acmesh_hook:
-        return {ACMESH_HOOK_VARIABLE: target.acmesh_hook}
-    if target.program in PROGRAMS_NEEDING_LIBRARIES and sdk_folder.is_dir():
-        return {"PATH": f"{sdk_folder}:/usr/local/bin:/usr/bin:/bin"}
-    return {}
+def _find_previous_identity(request: TargetRequest, config: AgentConfig, name: str) -> str:
+    """Return the certificate that a destination gives up, or else the requested certificate. Raises Conflict."""
+    identity = request.entry.identity
+    identities = [entry.identity for entry in list_delivered_entries(config, name)]
+    if identity in identities:
+        return identity
+    if any(entry.device_key for entry in config.certificates if entry.identity in {identity, *identities}):
+        raise Conflict(f"{name} can't get {identity}, because a certificate with 'device_key' belongs to one device")
+    if len(identities) > 1:
+        raise Conflict(
+            f"the destination '{name}' gets several certificates: choose them with 'destinations' in the entries of "
+            f"{request.host.places.config}"
+        )
+    if identities and not request.replaces_certificate:
+        raise Conflict(
+            f"the destination '{name}' already delivers {identities[0]}, so the certificates would overwrite each "
+            "other. To switch the destination to this certificate, add -replace. Or choose another place and -name"
+        )
+    return identities[0] if identities else identity
 
 
-def _authenticate_system(request: TargetRequest, draft: DestinationDraft) -> DestinationDraft:
-    """Return the draft with the confirmed key of the server that gets the login."""
+def _needs_delivery(request: TargetRequest, draft: DestinationDraft) -> bool:
+    """Return False if at most the check changes. A delivery may restart the other system."""
+    if request.is_install or request.replaces_certificate or request.dialogue.answers.get(FINGERPRINT.name):
+        return True
+    return draft.existing is None or draft.existing.env != draft.destination.env
+
+
+def _authenticate_system(
+    request: TargetRequest, draft: DestinationDraft, delivered_pins: Sequence[str]
+) -> DestinationDraft:
+    """Return the draft with the confirmed key of the server that gets the login.
+
+    Trust that the user has configured, with -variables or in a manually written destination, stays as it is.
+    """
     dialogue = request.dialogue
+    places = request.host.places
     url = urlsplit(fill_template(request.target.login_url, dialogue.answers))
     host = url.hostname or ""
-    if url.scheme == "ssh" and KNOWN_HOSTS_VARIABLE not in draft.destination.env:
-        files = _list_known_hosts_files(request.host.places)
+    env = draft.destination.env
+    fingerprint = dialogue.answers.get(FINGERPRINT.name)
+    needs_key = bool(fingerprint) or dialogue.has_changed(*list_placeholders(request.target.login_url))
+    known_hosts = env.get(KNOWN_HOSTS_VARIABLE, "")
+    has_stored_host_key = Path(known_hosts).parent == places.destination_logins.absolute()
+    if url.scheme == "ssh" and (has_stored_host_key or (needs_key and not known_hosts)):
+        files = _list_known_hosts_files(places)
         return attrs.evolve(draft, known_hosts=confirm_host_key(dialogue, host, url.port or SSH_PORT, files))
-    if url.scheme == "https" and _PIN_VARIABLE not in draft.destination.env:
-        pin = confirm_device_certificate(dialogue, host, url.port or HTTPS_PORT)
-        env = {**draft.destination.env, _PIN_VARIABLE: pin}
-        return attrs.evolve(draft, destination=attrs.evolve(draft.destination, env=env))
-    if dialogue.answers.get(FINGERPRINT.name):
+    pin = env.get(_PIN_VARIABLE, "")
+    has_stored_pin = draft.existing is not None and pin == draft.existing.env.get(_PIN_VARIABLE)
+    if url.scheme == "https" and (has_stored_pin or (needs_key and not pin)):
+        served_pin = confirm_device_certificate(dialogue, host, url.port or HTTPS_PORT, [pin, *delivered_pins])
+        return attrs.evolve(draft, destination=attrs.evolve(draft.destination, env={**env, _PIN_VARIABLE: served_pin}))
+    if fingerprint:
         message = f"has no effect with an http:// URL, {KNOWN_HOSTS_VARIABLE} or {_PIN_VARIABLE}: remove the flag"
         raise make_flag_error(f"-{FINGERPRINT.flag}", message)
     return draft
+
+
+def _describe_answers(request: TargetRequest, draft: DestinationDraft, previous_identity: str) -> Iterator[str]:
+    if draft.existing is None:
+        return
+    dialogue = request.dialogue
+    yield f"The destination {draft.existing.name} will have these settings (* marks a change):"
+    yield describe_setting("certificate", previous_identity, request.entry.identity)
+    yield from dialogue.describe_answers()
+    for name, value in draft.destination.env.items():
+        old_value = draft.existing.env.get(name, "")
+        if value != old_value and not dialogue.has_changed(*list_placeholders(request.target.env.get(name, ""))):
+            yield describe_setting(name, old_value, value, is_secret=name in draft.secret_variables)
 
 
 def _list_known_hosts_files(places: AgentInstallation) -> Sequence[Path]:
@@ -176,7 +229,7 @@ def _describe_plan(request: TargetRequest, config: AgentConfig, draft: Destinati
     target = request.target
     answers = request.dialogue.answers
     name = draft.destination.name
-    action = "replaces" if name in config.destinations else "adds"
+    action = "changes" if name in config.destinations else "adds"
     lines = [f"The setup delivers the certificate and its key, and {action} the destination {name} in {places.config}."]
     if draft.list_files(places.destination_logins):
         lines.append(f"The login stays on this host, in {places.destination_logins}.")

@@ -38,7 +38,9 @@ async def require_prerequisites(destination: Destination) -> None:
         raise Conflict("\n".join((*missing, *notes, _RERUN_ADVICE)))
 
 
-async def preview_delivery(request: TargetRequest, config: AgentConfig, destination: Destination) -> str:
+async def preview_delivery(
+    request: TargetRequest, config: AgentConfig, destination: Destination, recorded: DeliveryTarget | None
+) -> str:
     """Log in with a placeholder certificate, and return what a delivery would do. Raises Conflict."""
     program = _create_program(destination)
     setup_error = await program.find_setup_error()
@@ -53,7 +55,7 @@ async def preview_delivery(request: TargetRequest, config: AgentConfig, destinat
         domain=enrollment.entry["domain"],
         san=",".join(enrollment.names),
     )
-    target = DeliveryTarget(identity=configured.identity, domain=configured.domain)
+    target = recorded or DeliveryTarget(identity=configured.identity, domain=configured.domain)
     payload = dict(build_program_payload(config, configured, _create_placeholder(), target))
     payload["key_type"] = enrollment.key_type.lower()
     del payload["key_usages"]  # unknown until this host can read the certificate

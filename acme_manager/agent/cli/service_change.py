@@ -1,0 +1,176 @@
+"""`acme-manager-client service change`: applies the install command's plan to an existing service or destination."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent.cli.service_flags import ServiceChangeFlags
+from acme_manager.agent.cli.setup_dialogue import confirm, print_lines
+from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.cli.setup_install import run_install_command
+from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED, SetupSession
+from acme_manager.agent.cli.setup_target import apply_target_plan, plan_target
+from acme_manager.agent.cli.setup_web_server import plan_web_server_install
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.agent_service import is_agent_service_enabled, restart_running_agent_service
+from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.new_host import EnrolledEntry, HostEnrollment
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, ServiceOrDestination, find_service, get_service_key
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue, describe_setting
+from acme_manager.agent.setup.targets.local_existing import derive_local_target
+from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
+from acme_manager.agent.setup.targets.remote.existing import derive_remote_target, list_delivered_entries
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
+from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.common.cli.goflags import exit_with_usage_error
+from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.errors import Conflict, NotFound
+from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
+from acme_manager.domain.targets.model import Target, TargetGroup
+
+
+def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFlags) -> int:
+    """Change the answers that the flags give, or ask for each answer. Return the exit code. Raises AcmeManagerError."""
+    config = places.load_config(pull_only=True)
+    service = find_service(config, name, includes_unlisted=True)
+    target = derive_local_target(service) if isinstance(service, LocalService) else derive_remote_target(service)
+    _reject_foreign_flags(name, target, flags)
+    host = HostEnroller.for_enrolled_host(places)
+    enrollments = trio.run(host.fetch_installed_enrollments)
+    current_identity = _get_identity(service, config)
+    identity = _select_certificate(flags.certificate or current_identity, enrollments)
+    enrollment = enrollments[identity]
+    if isinstance(service, LocalService) and not service.export and identity != current_identity:
+        return _switch_web_server(host, service, identity, enrollments, flags)
+    has_answers = flags.yes or flags.certificate or any(flags.answers.values())
+    dialogue = TargetDialogue(
+        target=target, prompter=SettingPrompter(), flag_values=flags.answers, asks_questions=not has_answers
+    )
+    certificate_key = f"{enrollment.owner}/{get_entry_file_stem(enrollment.entry)}"
+    request = TargetRequest(
+        target=target,
+        dialogue=dialogue,
+        host=host,
+        enrollment=enrollment,
+        entry=EnrolledEntry(identity=identity, certificate_key=certificate_key, certificate_keys_by_file={}),
+        existing_key=get_service_key(service),
+        replaces_certificate=identity != current_identity,
+        is_install=False,
+    )
+    plan = plan_target(request)
+    print_lines(plan.summary)
+    if flags.dry_run or not confirm(dialogue.prompter, f"Change {name} as described?", assume_yes=flags.yes):
+        print("Nothing was changed.")
+        return 0 if flags.dry_run else 1
+    return _apply_change(name, request, plan)
+
+
+def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
+    places = request.host.places
+    record = HostSetupMetadata(
+        name=request.enrollment.names[0],
+        web_server="",
+        own=[str(path.absolute()) for path in (places.config, *plan.own_files)],
+        edited=(),
+        uses=(),
+        was_enabled=is_agent_service_enabled(places),
+    )
+    with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
+        result = apply_target_plan(plan, places, interruption)
+        _update_unfinished_setup(request, plan.key)
+        if request.target.group is TargetGroup.LOCAL and plan.own_files:  # a new sandbox takes effect at a start
+            restart_running_agent_service(places)
+    print(*result.notes, f"\nThe settings of {name} are saved.", *result.lines, sep="\n")
+    if result.is_complete:
+        return 0
+    command = f"{SERVICE_COMMAND} change {shlex.quote(plan.key)} -yes"
+    print(f"To verify again, run `{command}`. To correct an answer, add its flag.")
+    return EXIT_NOT_SERVED
+
+
+def _update_unfinished_setup(request: TargetRequest, new_key: str) -> None:
+    """Keep `setup -retry` from bringing back the answers or the certificate that this command has replaced."""
+    places = request.host.places
+    setup = UnfinishedSetup.find_for_service(places, request.existing_key)
+    if setup:
+        answers = {**setup.answers, **{question.flag: "" for question in request.target.questions}}
+        replace(setup, service_key=new_key, answers=answers, enrollment=request.enrollment).save(places)
+
+
+def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) -> None:
+    own_flags = [question.flag for question in target.questions]
+    for flag, value in flags.answers.items():
+        if value and flag not in own_flags:
+            exit_with_usage_error(
+                f"acme-manager-client service change: -{flag} does not apply to {name}: use -certificate, "
+                f"-{', -'.join(own_flags)}"
+            )
+
+
+def _get_identity(service: ServiceOrDestination, config: AgentConfig) -> str:
+    """Return the service's certificate. A destination's first certificate tests the change; empty if there is none."""
+    if isinstance(service, LocalService):
+        return service.identity
+    return next((entry.identity for entry in list_delivered_entries(config, service.name)), "")
+
+
+def _select_certificate(reference: str, enrollments: Mapping[str, HostEnrollment]) -> str:
+    """Return the identity of the certificate with this identity, or with this name or domain. Raises NotFound."""
+    if reference in enrollments:
+        return reference
+    matches = [
+        identity
+        for identity, enrollment in enrollments.items()
+        if reference in {enrollment.entry["domain"], get_entry_file_stem(enrollment.entry)}
+    ]
+    if len(matches) == 1:
+        return matches[0]
+    problem = f"'{reference}' does not identify a certificate that this host has installed and can read"
+    if not reference:
+        problem = "the destination has no certificate"
+    choice = f"Set -certificate to one of {', '.join(enrollments)}. " if enrollments else ""
+    raise NotFound(f"{problem}. {choice}To switch to a new certificate, run its install command with -replace")
+
+
+def _switch_web_server(
+    host: HostEnroller,
+    service: LocalService,
+    identity: str,
+    enrollments: Mapping[str, HostEnrollment],
+    flags: ServiceChangeFlags,
+) -> int:
+    """Give a web server's sites another certificate, with the install command's transaction."""
+    words = {service.name, *re.split(r"\W+", service.hook)}
+    web_server = next((name for name, server in WEB_SERVERS.items() if words & {name, *server.process_names}), "")
+    if not web_server:
+        raise Conflict(
+            f"{service.name} reads files that are named after its certificate, and the agent can't edit that "
+            f"service's configuration: run the install command of {identity} for the service"
+        )
+    if any(flags.answers.values()):
+        raise Conflict("a web server's -certificate can't be combined with other answers: run two commands")
+    enrollment = enrollments[identity]
+    previous = enrollments.get(service.identity)
+    if previous and not any(
+        is_name_covered(enrollment.names, name) or is_name_covered([name], new_name)
+        for name in previous.names
+        for new_name in enrollment.names
+    ):
+        raise Conflict(f"{identity} has none of the names of {service.identity}: choose another -certificate")
+    print(f"This switches the sites of {service.name} for which {identity} is valid:")
+    print(describe_setting("certificate", service.identity, identity))
+    setup = UnfinishedSetup(
+        url=host.url, pinned_key=host.tls.tls_pinned_key, web_server=web_server, replace=True, enrollment=enrollment
+    )
+    session = SetupSession(host=host, setup=setup, flags=SetupFlags(yes=flags.yes, dry_run=flags.dry_run))
+    prompter = SettingPrompter()
+    return run_install_command(session, prompter, partial(plan_web_server_install, session, prompter))

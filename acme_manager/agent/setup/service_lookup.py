@@ -1,0 +1,57 @@
+"""Finds the services and destinations that the `service` commands work on."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+
+from acme_manager.agent.config.model import AgentConfig, Destination
+from acme_manager.agent.config.services import LocalService, list_local_services
+from acme_manager.common.errors import NotFound
+
+SERVICE_COMMAND = "sudo acme-manager-client service"
+ServiceOrDestination = LocalService | Destination
+
+
+def index_services(config: AgentConfig) -> Mapping[str, ServiceOrDestination]:
+    """Return the services and destinations by name. If both have a name, the destination is `NAME@destination`."""
+    by_name: dict[str, ServiceOrDestination] = {
+        service.name: service for service in list_local_services(config) if not service.is_source_only
+    }
+    for name, destination in config.destinations.items():
+        by_name[f"{name}@destination" if name in by_name else name] = destination
+    return by_name
+
+
+def find_service(config: AgentConfig, name: str, *, includes_unlisted: bool = False) -> ServiceOrDestination:
+    """Return the service or destination with this name, or else the service with this key. Raises NotFound.
+
+    `includes_unlisted` also finds an entry that so far only supplies its exports and destinations.
+    """
+    by_name = index_services(config)
+    by_key = {
+        service.key: service
+        for service in list_local_services(config)
+        if includes_unlisted or not service.is_source_only
+    }
+    service = by_name.get(name) or by_key.get(name.rstrip("/"))
+    if service is None:
+        advice = f"choose one of {', '.join(by_name)}" if by_name else "run an install command first"
+        raise NotFound(f"this host has no service or destination '{name}': {advice}")
+    return service
+
+
+def get_service_key(service: ServiceOrDestination) -> str:
+    """Return what identifies a service or a destination, whatever else this host has."""
+    return service.key if isinstance(service, LocalService) else service.name
+
+
+def describe_unused_certificates(before: AgentConfig, after: AgentConfig) -> Iterator[str]:
+    """Yield advice for each certificate that has lost its last export or destination, and has no service of its own."""
+    sources = {service.identity for service in list_local_services(before) if service.is_source_only}
+    for service in list_local_services(after):
+        if service.key in sources and not service.is_source_only:
+            yield (
+                f"The certificate {service.identity} stays installed. Unless a program reads its files in "
+                f"{after.common.certificate_dir}, run `{SERVICE_COMMAND} remove {shlex.quote(service.name)}`."
+            )

@@ -1,0 +1,65 @@
+"""Proposes an owner for a service's files. Root is never proposed, so that a later chown outlasts renewals."""
+
+from __future__ import annotations
+
+import re
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+from acme_manager.agent.setup.agent_service import read_unit_properties
+from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
+
+_ROOT_USERS = frozenset({"", "0", "root"})
+
+
+def find_unit_user(unit: str) -> str:
+    """Return the user of a systemd service; empty for root, and with a printed notice for an unknown service."""
+    with suppress(HostCommandFailed):
+        properties = read_unit_properties(unit, "LoadState", "User")
+        if properties.get("LoadState") == "loaded":
+            return _omit_root(properties.get("User", ""))
+        _print_notice(
+            f"systemd can't load the service '{unit}'. Check the name, or give an owner and a reload command."
+        )
+    return ""
+
+
+def find_container_user(engine: str, container: str) -> str:
+    """Return the ID of a container's user; empty for root, and with a printed notice if the ID is unknown.
+
+    The main process shows the ID as this host sees it, also if the image names its user, or changes the user later.
+    """
+    with suppress(HostCommandFailed):
+        output = run_host_command([engine, "container", "inspect", "-f", "{{.State.Pid}}:{{.Config.User}}", container])
+        process_id, _, user_and_group = output.strip().partition(":")
+        user = _read_process_user(process_id) or user_and_group.partition(":")[0]
+        if user.isdecimal() or user in _ROOT_USERS:
+            return _omit_root(user)
+    _print_notice(f"The user ID of the container '{container}' is unknown. Unless that user is root, give an owner.")
+    return ""
+
+
+def read_key_owner(key_file: Path) -> str:
+    """Return who can read a key, as UID or UID:GID; empty if only root can, or if the file is missing."""
+    with suppress(OSError):
+        status = key_file.stat()
+        if status.st_gid and status.st_mode & stat.S_IRGRP:
+            return f"{status.st_uid}:{status.st_gid}"
+        return _omit_root(str(status.st_uid))
+    return ""
+
+
+def _read_process_user(process_id: str) -> str:
+    with suppress(OSError):  # a stopped container has the process ID 0
+        match = re.search(r"(?m)^Uid:\s+\d+\s+(\d+)", Path("/proc", process_id, "status").read_text(errors="replace"))
+        return match[1] if match else ""
+    return ""
+
+
+def _omit_root(user: str) -> str:
+    return "" if user in _ROOT_USERS else user
+
+
+def _print_notice(notice: str) -> None:
+    print(notice, flush=True)  # noqa: T201 part of the dialogue

@@ -1,0 +1,284 @@
+"""`service list`, `change` and `remove`, and repeated install commands, with a real agent and an in-memory server."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shlex
+from pathlib import Path
+from unittest.mock import Mock
+
+import attrs
+import pytest
+import trio
+import yaml
+
+from acme_manager.agent.cli import main, setup_host
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.targets import local, local_owners
+from tests.unit.agent.harness import Host, host
+
+__all__ = ["host"]
+pytestmark = pytest.mark.exhaustive
+
+CONFIG = """\
+common:
+  certificate_dir: {root}/certificates
+  cmd_enabled: true
+  look: false
+certificate:
+  - install: www
+    service: site
+    post_cmd_run: record site
+    exports:
+      - folder: {root}/db  # written manually
+        formats: [jks]
+        format_password: old-secret
+        owner: '{uid}'
+        post_cmd_run: record db
+      - folder: {root}/app
+        post_cmd_run: docker restart app
+    destinations: [nas]
+  - install: other
+destinations:
+  - name: nas
+    program: {root}/bin/deliver
+    checksum: '{checksum}'
+    timeout: 77
+    env: {{API_TOKEN: old-secret, ZONE: a}}
+"""
+PROGRAMS = {
+    "record": 'echo "$1" >>{root}/calls',
+    "docker": 'case "$*" in *typo) exit 1;; restart*) record "$2";; *Pid*) echo 0:;; *) echo true;; esac',
+    "deliver": '[ "$1" = deploy ] || exec echo {{}}; [ "$ZONE" != wrong ] && echo "nas:$API_TOKEN" >>{root}/calls',
+}
+
+
+@attrs.frozen
+class Machine:
+    root: Path
+    capsys: pytest.CaptureFixture[str]
+
+    @property
+    def config(self) -> str:
+        return AgentInstallation(self.root).config.read_text()
+
+    def run(self, command: str, exit_code: int = 0) -> str:
+        self.capsys.readouterr()
+        try:
+            code = main.main([*shlex.split(command.format(root=self.root)), f"-root={self.root}"])
+        except SystemExit as error:
+            code = error.code
+        output = "".join(self.capsys.readouterr())
+        assert code == exit_code, output
+        assert not re.search("(old|new)-secret", output)
+        return output
+
+    def install(self, flags: str, exit_code: int = 0) -> str:
+        return self.run(f"setup -server=https://acme.test -yes {flags}", exit_code)
+
+    def list_services(self) -> dict[str, dict]:
+        rows, _ = json.JSONDecoder().raw_decode(self.run("service list -json"))
+        return {row["name"]: row for row in rows}
+
+    def take_calls(self) -> list[str]:
+        calls = (self.root / "calls").read_text().split()
+        (self.root / "calls").write_text("")
+        return calls
+
+
+@pytest.fixture(name="machine")
+def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Machine:
+    root = host.folder
+    for name in ("www", "other"):
+        key = generate_private_key_pem("ec256")
+        domain = f"{name}.example.com"
+        params = {"issuer": "ca", "domain": domain, "name": name, "uid": name, "csr": build_base64_csr(key, domain, "")}
+        host.server.stored[name] = attrs.evolve(trio.run(host.server.create_certificate, params), private_key=key)
+    (root / "bin").mkdir()
+    for name, script in PROGRAMS.items():
+        (root / "bin" / name).write_text(f"#!/bin/sh\n{script.format(root=root)}\n")
+        (root / "bin" / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(root / "bin"), prepend=":")
+    places = AgentInstallation(root)
+    places.undo_records.mkdir(parents=True)
+    checksum = hashlib.sha256((root / "bin/deliver").read_bytes()).hexdigest()
+    places.config.write_text(CONFIG.format(root=root, uid=os.getuid(), checksum=checksum))
+    (root / "password").write_text("new-secret")
+
+    def create_runner(_enroller):
+        return attrs.evolve(host.runner(config_path=str(places.config)), environ=os.environ)
+
+    monkeypatch.setattr(HostEnroller, "create_agent_runner", create_runner)
+    enroller = HostEnroller.for_enrolled_host(places)
+    assert not enroller.run_agent_once().problems
+    enrollment = trio.run(enroller.fetch_installed_enrollments)["www"]
+    monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+    monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, earlier: earlier)
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
+    monkeypatch.setattr(local, "_START_WAIT_SECONDS", 0.0)
+    machine = Machine(root, capsys)
+    assert sorted(machine.take_calls()) == ["app", "db", "nas:old-secret", "site"]
+    return machine
+
+
+def test_list_needs_no_server(machine: Machine, host: Host) -> None:
+    host.server.away = True
+    services = machine.list_services()
+    assert list(services) == ["site", "db", "app", "other", "nas"]
+    assert (services["db"]["owner"], services["app"]["owner"]) == (str(os.getuid()), machine.root.owner())
+    output = machine.run("service list db")
+    assert all(text in output for text in ("www", "db/keystore.jks", "record db", "last check"))
+    assert "nas" not in output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "plan", "old", "new", "calls"),
+    [
+        ("db -reload-command='record x'", "record db -> record x", "record db", "record x", ["x"]),
+        ("site -reload-command='record x'", "record site -> record x", "record site", "record x", ["x"]),
+        ("site -name=web", "site -> web", "service: site", "service: web", []),
+        ("db -keystore-password-file={root}/password", "* keystore", "word: old-", "word: new-", ["db"]),
+        ("db -folder={root}/db/tls", "no longer renewed", "/db ", "/db/tls ", ["db"]),
+        ("db -reload-command=none", "record db -> none", "        post_cmd_run: record db\n", "", []),
+    ],
+)
+def test_change_touches_one_setting_and_one_service(machine: Machine, arguments, plan, old, new, calls) -> None:
+    before = machine.config
+    assert plan in machine.run(f"service change {arguments} -yes")
+    assert (machine.config, machine.take_calls()) == (before.replace(old, new), calls)
+    machine.run("setup -undo -yes")
+    assert machine.config == before
+
+
+def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
+    before = machine.config
+    for command, exit_code, message in [
+        ("change dv -yes", 1, "choose one of site, db"),
+        ("change db -address=a -yes", 2, "does not apply to db"),
+        ("change db -owner= -yes", 2, "'none' to clear"),
+        ("change db -certificate=missing -yes", 1, "one of www, other"),
+        ("change db -folder={root}/app -yes", 1, "files of the service app"),
+        ("change db -reload-command=default -yes", 1, "has no default"),
+        ("change site -certificate=other -yes", 1, "named after its certificate"),
+        ("change nas -name=new -yes", 1, "can't rename"),
+        ("change db -owner=none", 1, "add -yes"),
+        ("change db -owner=none -dry-run", 0, "-> none"),
+        ("remove db", 1, "add -yes"),
+        ("remove nas -dry-run", 0, "Nothing was changed"),
+    ]:
+        assert message in machine.run(f"service {command}", exit_code)
+    assert (machine.config, machine.take_calls()) == (before, [])
+
+
+def test_enter_keeps_each_answer(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = machine.config
+    monkeypatch.setattr("sys.stdin", Mock(isatty=lambda: True))
+    monkeypatch.setattr("builtins.input", lambda _: "")
+    monkeypatch.setattr("acme_manager.common.cli.prompts.getpass", lambda _: "")
+    for name in machine.list_services():
+        exit_code = 3 if name == "nas" else 0  # nothing can verify that destination
+        assert "will serve the certificate" in machine.run(f"service change {name}", exit_code)
+    assert (machine.config, machine.take_calls()) == (before, [])
+
+
+def test_warning_has_the_command_that_corrects_an_old_hook(machine: Machine) -> None:
+    def find_commands() -> list[str]:
+        warnings = load_agent_config(AgentInstallation(machine.root).config, {}).warnings
+        return re.findall("`sudo acme-manager-client (.+?)`", " ".join(map(str, warnings)))
+
+    [command] = find_commands()
+    assert command in machine.run("service list")
+    machine.run(command)
+    assert "State.Running" in machine.list_services()["app"]["reload_command"]
+    assert (find_commands(), machine.take_calls()) == ([], [])
+
+
+def test_service_moves_between_certificates_with_all_its_settings(machine: Machine) -> None:
+    export = yaml.safe_load(machine.config)["certificate"][0]["exports"][0]
+    assert "www -> other" in machine.run("service change db -certificate=other.example.com -yes")
+    assert yaml.safe_load(machine.config)["certificate"][1]["exports"] == [export]
+    assert (machine.root / "db/privkey.pem").read_text() == (machine.root / "certificates/other.key").read_text()
+    assert machine.take_calls() == ["db"]
+
+    assert "add -replace" in machine.install("-target=files -folder={root}/db", 1)
+    assert "service remove other" in machine.install("-target=files -folder={root}/db -replace")
+    assert export in yaml.safe_load(machine.config)["certificate"][0]["exports"]
+
+
+def test_second_install_command_keeps_the_answers(machine: Machine) -> None:
+    before = machine.config
+    machine.install("-target=files -folder={root}/db")
+    assert machine.config == before
+    machine.install("-target=container -container=app -folder={root}/moved")
+    assert machine.list_services()["app"]["files"][0] == f"{machine.root}/moved/privkey.pem"
+    assert ("State.Running" in machine.config, f"{machine.root}/app" in machine.config) == (True, False)
+
+
+def test_retry_replaces_its_service_and_respects_later_commands(machine: Machine) -> None:
+    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
+    machine.run("setup -retry -yes -folder={root}/second", 3)
+    machine.run("service change typo -yes -folder={root}/third", 3)
+    machine.run("setup -retry -yes -container=shop")
+    [_, _, export] = yaml.safe_load(machine.config)["certificate"][0]["exports"]
+    assert export.pop("post_cmd_run").endswith("restart shop'")
+    assert export == {"folder": f"{machine.root}/third", "service": "shop"}
+
+    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
+    machine.run("service remove typo -yes")
+    assert "no unfinished setup" in machine.run("setup -retry -yes", 1)
+
+
+def test_destination_is_saved_only_after_a_delivery(machine: Machine) -> None:
+    before = machine.config
+    variables = machine.root / "variables"
+    variables.write_text("API_TOKEN=new-secret\nZONE=wrong")
+    assert "a -> wrong" in machine.run(f"service change nas -variables={variables} -yes", 1)
+    assert machine.config == before
+    variables.write_text("API_TOKEN=new-secret")
+    machine.run(f"service change nas -variables={variables} -yes", 3)  # nothing can verify this program
+    assert machine.take_calls() == ["nas:new-secret"]
+    [destination] = yaml.safe_load(machine.config)["destinations"]
+    assert (destination["timeout"], destination["env"]["ZONE"]) == (77, "a")
+
+    login = Path(destination["env"]["API_TOKEN"].removeprefix("file:"))
+    machine.run("service remove nas -yes")
+    assert not login.exists()
+    machine.run("setup -undo -yes")
+    assert (login.read_text(), login.stat().st_mode & 0o007) == ("new-secret\n", 0)
+
+
+def test_each_removal_leaves_the_other_services_and_the_files(machine: Machine, host: Host) -> None:
+    before = machine.config
+    for name, remaining in [
+        ("site", "db app other nas"),
+        ("db", "app other nas"),
+        ("nas", "app other"),
+        ("app", "www other"),
+        ("www", "other"),
+        ("other", ""),
+    ]:
+        assert "problems" not in machine.run(f"service remove {name} -yes")
+        assert list(machine.list_services()) == remaining.split()
+    assert (machine.take_calls(), list(host.server.stored)) == ([], ["www", "other"])
+    assert not host.server.reports[-1].get("certificates")
+    assert all((machine.root / file).exists() for file in ("db/privkey.pem", "certificates/www.key"))
+    machine.run("setup -undo -all -yes")
+    assert machine.config == before
+    assert "problems" not in machine.run("service change db -yes")
+
+
+@pytest.mark.parametrize(
+    ("inspection", "owner"),
+    [("0:1000:50", "1000"), ("0:", ""), ("0:root", ""), ("0:node", ""), ("self:4711", str(os.geteuid() or ""))],
+)
+def test_container_user_is_proposed_as_the_host_sees_it(monkeypatch, capsys, inspection, owner) -> None:
+    monkeypatch.setattr(local_owners, "run_host_command", lambda _: inspection)
+    assert local_owners.find_container_user("docker", "app") == owner
+    assert ("is unknown" in capsys.readouterr().out) == (inspection == "0:node")
