@@ -27,6 +27,7 @@ from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
+from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds
 
 _log = structlog.get_logger(__name__)
@@ -142,7 +143,8 @@ def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
     without_services = report.without_services()
     for candidate in (report, without_services):
         body = host_report.host_report_to_json(candidate)
-        if len(json.dumps(body, separators=(",", ":"))) <= _MAX_BYTES_WITH_FACTS:
+        text = json.dumps(body, separators=(",", ":"))
+        if len(text) <= _MAX_BYTES_WITH_FACTS and text.count("{") <= MAX_BODY_OBJECTS:
             return body
     return host_report.host_report_to_json(without_services.without_facts().without_expiry())
 

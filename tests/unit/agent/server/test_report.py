@@ -149,9 +149,9 @@ async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: i
 
 
 async def test_oversized_report_is_sent_without_services() -> None:
-    services = [told.ReportedService(name="x" * 250)] * told.MAX_SERVICES
-    installed = told.InstalledCertificate(name="b").with_services(services)
-    for count, has_services in ((1, True), (110, False)):
+    for count, name_length, has_services in ((1, 250, True), (110, 250, False), (1000, 1, False)):
+        services = [told.ReportedService(name="x" * name_length)] * told.MAX_SERVICES
+        installed = told.InstalledCertificate(name="b").with_services(services)
         server = Server()
         report = told.AgentHostReport(host="a", certificates=(installed,) * count)
         await HostReportSender().send_report_if_due(server, report, 0)
