@@ -8,6 +8,7 @@ sealed server with auto-unseal can't be unsealed without a restart.
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import signal
 from collections.abc import AsyncIterator
@@ -179,6 +180,7 @@ async def openbao(
         try:
             bao = await initialized(url, program)
             await bao.unseal()
+            await _remove_templates_from_default_policy(bao)
             return attrs.evolve(bao, own=await _mounts_and_policies(bao))
         except BaseException:
             program.kill()
@@ -189,6 +191,16 @@ async def openbao(
         if pki_acme:
             await _prepare_ca(bao, dns_resolver, eab_policy)
         yield bao
+
+
+async def _remove_templates_from_default_policy(bao: OpenBao) -> None:
+    """Save a third of the server's CPU time: OpenBao parses a policy with templates again for each request.
+
+    The templates only let a token read its own identity, which the product never does.
+    """
+    path = "sys/policies/acl/default"
+    policy = (await bao.ask("GET", path))["data"]["policy"]
+    await bao.ask("POST", path, {"policy": re.sub(r"\{\{identity\..*?\}\}", "nobody", policy)})
 
 
 async def _emptied(bao: OpenBao) -> bool:
