@@ -2,12 +2,13 @@
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
 environment. All of them have the same hash seed, agents don't search the machine's /etc, and a server's embedded
-OpenBao gets the Go settings of the other test servers. A scheduled snapshot that is due starts within seconds.
-`python -m tests.support.fork_server` is that process.
+OpenBao gets the Go settings of the other test servers. A scheduled snapshot that is due starts within seconds. A program
+exits without freeing its objects. `python -m tests.support.fork_server` is the process that forks.
 """
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import json
@@ -17,13 +18,14 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NoReturn
 
 import attrs
 import trio
@@ -338,5 +340,16 @@ def _tune_embedded_openbao() -> None:
     trio.lowlevel.open_process = open_tuned_process  # type: ignore[assignment]
 
 
+def _exit_without_freeing_objects(exit_code: int) -> NoReturn:
+    """Exit as Python does, but skip the last step. Freeing all modules takes half of a short command's CPU time."""
+    for thread in threading.enumerate():
+        if not thread.daemon and thread is not threading.main_thread():
+            sys.exit(exit_code)  # a test must notice a thread that delays the exit
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(exit_code)
+
+
 if __name__ == "__main__":
-    sys.exit(main(socket.socket(fileno=int(sys.argv[1])), sys.argv[2]))
+    _exit_without_freeing_objects(main(socket.socket(fileno=int(sys.argv[1])), sys.argv[2]))
