@@ -18,6 +18,7 @@ from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
 from tests.support.agent import agent_of
 from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.fork_server import OurProgram
 from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.support.node import AS_ADMINISTRATOR, COMMAND
 from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
@@ -33,12 +34,14 @@ FORMAT_28_RELEASE = "e8b696279ac9d29b727dc1db7529551e37d66075"
 FORMAT_29_RELEASE = "e1720b18b32ff68d0c5b4d05a3c1b41af07c7e08"
 FORMAT_30_RELEASE = "233169b88fe253083c7ecf87151ba43ae0999bf3"
 FORMAT_31_RELEASE = "01d2a81a6cf14b1387244bd705c6eafe1f09bced"
+PREVIOUS_RELEASE = "25b50c68f8e0c32c895a2f35ddb1390527903fb0"  # 0.4.0 with its fixes, format 34
 CERTIFICATE = "/api/v1/certificate"
 
 
 @pytest.fixture(
     params=[
-        pytest.param(FORMAT_16_RELEASE, id="format-16"),
+        pytest.param(PREVIOUS_RELEASE, id="previous-release"),
+        pytest.param(FORMAT_16_RELEASE, id="format-16"),  # mixes the versions that differ most
         pytest.param(FORMAT_18_RELEASE, id="format-18", marks=pytest.mark.long),
         pytest.param(FORMAT_21_RELEASE, id="format-21", marks=pytest.mark.long),
         pytest.param(FORMAT_25_RELEASE, id="format-25", marks=pytest.mark.long),
@@ -52,14 +55,20 @@ CERTIFICATE = "/api/v1/certificate"
 def earlier_release(request, tmp_path):
     """The source of the earlier release, from the history of this checkout."""
     try:
-        return extract_commit(request.param, tmp_path / request.param).folder
+        source = extract_commit(request.param, tmp_path / request.param)
     except ProgramFailed as error:
         if os.environ.get("CI"):
             raise
         pytest.skip(str(error))
+    source.compile()  # or all three nodes would compile each module at the same time
+    return source.folder
 
 
 async def run_agent(agent, source):
+    if source == ROOT:
+        done = await agent.run("-client.once")
+        assert done.returncode == 0, (done.stdout + done.stderr).decode()
+        return
     environment = agent._environment | {"PYTHONPATH": str(source)}
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
@@ -106,6 +115,14 @@ async def wait_until_earlier_release_is_set_up(cluster, token):
             node.program.start()
             await cluster.until_whole()
         await wait_until_usable(cluster, token)
+
+
+async def upgrade_node(node):
+    """Restart a node with this checkout's server, in the same folder and with the same flags."""
+    earlier = node.program
+    await earlier.stop()
+    node.program = OurProgram(argv=earlier.argv, folder=earlier.folder, place=earlier.place, niceness=earlier.niceness)
+    await node.start()
 
 
 async def check_audit_log(node, stage):
@@ -175,7 +192,7 @@ async def use_every_node(stage, cluster, token, agents, revoked):
 async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_release):
     async with open_embedded_cluster(tmp_path, issuers=ISSUERS, command=COMMAND) as cluster:
         for node in cluster.nodes:
-            node.program.env = {"PYTHONPATH": str(earlier_release)}
+            node.program.env = {"PYTHONPATH": str(earlier_release), "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"]}
             # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
             node.program.argv = (*node.program.argv, "-check-issuer-interval=10s")
             node.program.start()
@@ -200,7 +217,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
             assert has_hidden_name == (earlier_release.name == FORMAT_16_RELEASE)
 
         agents = {}
-        for name, source in (("old", earlier_release), ("new", ROOT)):
+        # The first agent is repeated until the CRL is current, and a run of the new agent takes less CPU time.
+        for name, source in (("new", ROOT), ("old", earlier_release)):
             agents[source] = agent_of(tmp_path, first.url, token)
             agents[source].configure({"issuer": CLIENT_ISSUER, "domain": f"{name}.shop.example"}, trust=[CLIENT_ISSUER])
         revoked = set()
@@ -209,9 +227,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         # An earlier release logs tracebacks if its storage starts slowly.
         log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
         for node in reversed(cluster.nodes):
-            await node.program.stop()
-            node.program.env = {"PYTHONPATH": str(ROOT)}
-            await node.start()
+            await upgrade_node(node)
             await wait_until_usable(cluster, token)
             await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
         await run_agent(agents[earlier_release], ROOT)
