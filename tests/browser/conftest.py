@@ -16,6 +16,8 @@ from tests.browser.server_thread import ServerThread, server_thread
 from tests.support.node import API_KEY
 
 NewPerson = Callable[..., BrowserUser]
+# Without motion, spinners take no CPU time while a test waits, and no color is fading when its contrast is measured.
+_CONTEXT_DEFAULTS = {"viewport": DESKTOP, "locale": "en-GB", "timezone_id": "UTC", "reduced_motion": "reduce"}
 
 
 @pytest.fixture(scope="package")
@@ -53,7 +55,7 @@ def new_person(browser: Browser, request: pytest.FixtureRequest) -> Iterator[New
     with ExitStack() as stack:
 
         def make(url: str = "", **options: Any) -> BrowserUser:
-            context = browser.new_context(**{"viewport": DESKTOP, "locale": "en-GB", "timezone_id": "UTC", **options})
+            context = browser.new_context(**_CONTEXT_DEFAULTS | options)
             stack.callback(context.close)
             people.append(BrowserUser.at(context, url or request.getfixturevalue("stage").url))
             return people[-1]

@@ -44,7 +44,6 @@ RICH = (
 )
 # One page of each section and of each pattern: list, detail page, form, destructive action and empty state.
 MAIN = (*RICH, "home", "no certificate", "certificate-revoke", "hosts", "issuer", "approvals", "readiness", "team")
-STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to measure
 FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
 
 
@@ -98,7 +97,7 @@ def _health_alone(route: Route) -> None:
 def test_admin_pages_have_no_violations(
     new_person: NewPerson, furniture: SampleData, request: pytest.FixtureRequest
 ) -> None:
-    person = new_person(**STILL, **FAR_AWAY)
+    person = new_person(**FAR_AWAY)
     record_layout_shifts(person)
     check_many(person.page)
     person.log_in(API_KEY)
@@ -150,7 +149,7 @@ def test_long_owners_and_labels_do_not_overflow_the_card(admin: BrowserUser, beh
 def test_owner_pages_have_no_violations(
     new_person: NewPerson, stage: Stage, furniture: SampleData, request: pytest.FixtureRequest
 ) -> None:
-    person = new_person(**STILL, **FAR_AWAY)
+    person = new_person(**FAR_AWAY)
     record_layout_shifts(person)
     person.page.context.add_cookies([{"name": "acme_manager_theme", "value": "dark", "url": person.url}])
     person.log_in(stage.node.token)
@@ -163,7 +162,7 @@ def test_owner_pages_have_no_violations(
 
 
 def test_error_pages_have_no_violations(new_person: NewPerson, furniture: SampleData) -> None:
-    person, problems = new_person(**STILL), {}
+    person, problems = new_person(), {}
     page = person.page
     person.go("login")
     problems["login"] = violations(page) + seen_on_phone(person)
