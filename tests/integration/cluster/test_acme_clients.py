@@ -306,20 +306,25 @@ LIBRARY_CHECKS = {  # a command that fails if the client's library is missing, a
 }
 
 
-@pytest.mark.parametrize("client", LARGE)
-async def test_clients_with_large_installations_work_as_documented(tmp_path: Path, client: str) -> None:
-    command, advice = LIBRARY_CHECKS[client]
-    check = await trio.run_process(["timeout", "60", "sh", "-c", command], check=False, capture_stderr=True)
-    if check.returncode:
-        pytest.skip(advice)
+async def test_clients_with_large_installations_work_as_documented(tmp_path: Path) -> None:
+    skip_reasons = []
     async with (
         open_acme_cluster(tmp_path) as acme_cluster,
         acme_cluster.cluster.nodes[0].client(acme_cluster.token) as api,
     ):
         recipes = Recipes(api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts")
-        left_out = await recipes.follow_all({client: LARGE[client]})
-    if left_out:
-        pytest.skip(left_out)
+        for client, program in LARGE.items():
+            command, advice = LIBRARY_CHECKS[client]
+            check = await trio.run_process(["timeout", "60", "sh", "-c", command], check=False, capture_stderr=True)
+            if check.returncode:
+                skip_reasons.append(advice)
+                continue
+            with case(client):
+                left_out = await recipes.follow_all({client: program})
+            if left_out:
+                skip_reasons.append(left_out)
+    if skip_reasons:
+        pytest.skip("; ".join(skip_reasons))
 
 
 @pytest.mark.parametrize("turn", [1, pytest.param(-1, marks=pytest.mark.long)])
