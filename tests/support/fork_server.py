@@ -1,9 +1,9 @@
 """Starts our programs by forking a process that has imported them, as imports take most of the CPU time of a start.
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
-environment. All of them have the same hash seed, agents don't search the machine's /etc, and a server's embedded
-OpenBao gets the Go settings of the other test servers. A scheduled snapshot that is due starts within seconds. A program
-exits without freeing its objects. `python -m tests.support.fork_server` is the process that forks.
+environment. All of them have the same hash seed, and exit without freeing their objects. Agents search neither the
+machine's /etc nor other networks, and a server's embedded OpenBao gets the Go settings of the other test servers. A
+scheduled snapshot that is due starts within seconds. `python -m tests.support.fork_server` is the process that forks.
 """
 
 from __future__ import annotations
@@ -229,6 +229,30 @@ class OurProgram(Program):
         )
 
 
+def hide_machine_from_agent() -> None:
+    """Keep the agent in this process from searching the machine's /etc, and the processes of other networks.
+
+    Reading the open files of all processes of a parallel run takes a third of an install command's CPU time.
+    """
+    from acme_manager.agent.verification import listeners, service_config  # noqa: PLC0415 only the forks need them
+
+    list_all_process_ids = listeners._list_process_ids
+
+    def list_process_ids_in_own_network() -> Iterator[int]:
+        own_network = _read_network_namespace(os.getpid())
+        return (pid for pid in list_all_process_ids() if _read_network_namespace(pid) == own_network)
+
+    listeners._list_process_ids = list_process_ids_in_own_network
+    service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+
+
+def _read_network_namespace(pid: int) -> str | None:
+    try:
+        return os.readlink(f"/proc/{pid}/ns/net")  # noqa: PTH115 a Path for each process is slow
+    except OSError:  # the process has exited, or belongs to another user
+        return None
+
+
 def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[str]], int]]:
     """Do the work that every start would repeat, and return the programs' main functions by name."""
     gc.disable()
@@ -238,14 +262,13 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     from jinja2 import FileSystemBytecodeCache  # noqa: PLC0415
 
     from acme_manager.agent.cli import main as agent  # noqa: PLC0415
-    from acme_manager.agent.verification import service_config  # noqa: PLC0415
     from acme_manager.common.config.load import load_config  # noqa: PLC0415
     from acme_manager.domain.certificates.names import load_public_suffixes  # noqa: PLC0415
     from acme_manager.server.cli import main as server  # noqa: PLC0415
     from acme_manager.server.embedded_storage import snapshots  # noqa: PLC0415
     from acme_manager.server.web.rendering import templates  # noqa: PLC0415
 
-    service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+    hide_machine_from_agent()
     snapshots._SCHEDULE_CHECK_INTERVAL_SECONDS = 5
     if template_cache:
         templates._environment.bytecode_cache = FileSystemBytecodeCache(template_cache)
