@@ -1,4 +1,4 @@
-"""The restart hooks of the catalogue. test_local_targets.py runs them with systemd."""
+"""The restart hooks of the catalogue."""
 
 from __future__ import annotations
 
