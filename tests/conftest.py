@@ -27,7 +27,7 @@ from acme_manager.common.tls_probe.endpoint import EndpointProber
 from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.domain.endpoints.address_policy import IpAddress
 from tests.fakes.clock import virtual_clock
-from tests.support.fork_server import NO_SERVICE_CONFIGS, forked_servers
+from tests.support.fork_server import forked_servers, hide_machine_from_agent
 from tests.support.private_network import enter_private_network
 from tests.support.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
 from tests.support.server_pool import pooled_servers
@@ -121,9 +121,9 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[N
 
 @pytest.fixture(scope="session", autouse=True)
 def no_services_of_the_machine() -> Iterator[None]:
-    """Hide the machine's /etc from the agent in this process, and its services too unless the network is private."""
+    """Hide the machine from the agent in this process. Without a private network, the agent finds no services."""
+    hide_machine_from_agent()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", NO_SERVICE_CONFIGS)
         if not _HAS_PRIVATE_NETWORK:
             patch.setattr("acme_manager.agent.verification.services.find_tcp_listeners", list)
         yield

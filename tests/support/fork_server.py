@@ -234,11 +234,13 @@ def hide_machine_from_agent() -> None:
 
     Reading the open files of all processes of a parallel run takes a third of an install command's CPU time.
     """
-    from acme_manager.agent.verification import listeners, service_config  # noqa: PLC0415 only the forks need them
+    from acme_manager.agent.verification import listeners, service_config  # noqa: PLC0415 benchmarks need neither
 
     list_all_process_ids = listeners._list_process_ids
 
     def list_process_ids_in_own_network() -> Iterator[int]:
+        if listeners._PROC.as_posix() != "/proc":  # a unit test's fake processes
+            return list_all_process_ids()
         own_network = _read_network_namespace(os.getpid())
         return (pid for pid in list_all_process_ids() if _read_network_namespace(pid) == own_network)
 
