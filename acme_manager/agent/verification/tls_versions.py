@@ -5,7 +5,6 @@ The versions are probed only around such a change, because some servers ban clie
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -15,7 +14,7 @@ from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.verification.evidence import CertificateEvidence, RequiredHandshake
 from acme_manager.agent.verification.probe import NO_NAME, TlsProbeResult, list_hostnames_to_probe
 from acme_manager.agent.verification.sites import HostSites
-from acme_manager.common.tls_probe.handshake import inspect_handshake, is_unanswered_probe
+from acme_manager.common.tls_probe.handshake import TLS_VERSIONS, inspect_handshake, is_unanswered_probe
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import (
     ProbeInconclusive,
@@ -27,7 +26,6 @@ from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 
-_TLS_VERSIONS = {"TLS 1.3": ssl.TLSVersion.TLSv1_3, "TLS 1.2": ssl.TLSVersion.TLSv1_2}
 _MAX_NAMES_PER_WEB_PORT = 10
 _MAX_CONCURRENT_HANDSHAKES = 4
 
@@ -42,7 +40,7 @@ async def find_working_handshakes(
         target = parse_probe_target(address)
         proxy_protocol = sites.get_sites_at(target).proxy_protocol
         for name in names_by_address[address][: 1 if target.application_protocol else _MAX_NAMES_PER_WEB_PORT]:
-            for version in _TLS_VERSIONS:
+            for version in TLS_VERSIONS:
                 handshake = RequiredHandshake(
                     address=address, name=name, version=version, proxy_protocol=proxy_protocol
                 )
@@ -115,5 +113,5 @@ def _list_names_by_address(
 async def _perform_handshake(handshake: RequiredHandshake) -> LeafCertificate:
     target = replace(parse_probe_target(handshake.address), proxy_protocol=handshake.proxy_protocol)
     close_session = partial(close_session_gracefully, protocol=target.application_protocol)
-    served, _ = await inspect_handshake(target, handshake.name, _TLS_VERSIONS[handshake.version], close_session)
+    served, _ = await inspect_handshake(target, handshake.name, TLS_VERSIONS[handshake.version], close_session)
     return served

@@ -37,6 +37,7 @@ from acme_manager.common.tls_probe.starttls import (
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.files import MemoryFiles
 
+TLS_VERSIONS = {"TLS 1.3": ssl.TLSVersion.TLSv1_3, "TLS 1.2": ssl.TLSVersion.TLSv1_2}  # that clients still use
 _OP_LEGACY_SERVER_CONNECT = 0x4  # the ssl module has this constant since Python 3.12
 _HANDSHAKE_RECORD = 22
 _CERTIFICATE_REQUEST = 13  # the type of a handshake message

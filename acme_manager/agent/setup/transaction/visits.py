@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import ssl
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -14,6 +13,7 @@ import trio
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.tls_probe.handshake import (
     PROXY_HEADER,
+    TLS_VERSIONS,
     TlsStream,
     fetch_served_certificate,
     fetch_tls12_certificate,
@@ -26,7 +26,6 @@ from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
-_TLS_VERSIONS = {"TLS 1.3": ssl.TLSVersion.TLSv1_3, "TLS 1.2": ssl.TLSVersion.TLSv1_2}
 _RESPONSE_TIMEOUT_SECONDS = 3.0
 
 
@@ -68,7 +67,7 @@ async def visit_tls_site(target: ProbeTarget, name: str, expected_key_types: Col
         if not visit.leaves:
             await _request_start_page(stream, target, name, visit)
 
-    for client, version in _TLS_VERSIONS.items():
+    for client, version in TLS_VERSIONS.items():
         try:
             visit.leaves[client], is_requested = await inspect_handshake(target, name, version, request_once)
             visit.requests_client_certificate |= is_requested

@@ -172,6 +172,17 @@ async def stop_nginx(machine: Machine) -> AgentRunner:
     return runner
 
 
+async def test_starting_service_wakes_the_agent_until_it_answers(machine: Machine) -> None:
+    machine.host.configure({**WWW, "check": "127.0.0.1:443"}, look=False, cmd_enabled=True, post_cmd_run="true")
+    machine.answers[WEB] = [TIMEOUT]
+    runner = machine.host.runner()
+    await runner.plan_and_apply()
+    assert await is_woken_by_next_poll(runner)
+    machine.answers[WEB] = [machine.installed]
+    await runner.plan_and_apply()
+    assert not await is_woken_by_next_poll(runner)
+
+
 async def test_web_server_that_stays_down_wakes_the_agent_once(machine: Machine) -> None:
     runner = await stop_nginx(machine)
     assert not await is_woken_by_next_poll(runner)
