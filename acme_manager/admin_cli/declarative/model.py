@@ -217,6 +217,9 @@ TOKEN = Kind(
     can_move=True,
 )
 
+NEW_CERTIFICATE_DEFAULTS: Mapping[str, object] = {"bundle": True}
+"""The settings for which `request`, `import` and `apply` have other defaults than the API."""
+
 CERTIFICATE = Kind(
     "certificate",
     "certificates",

@@ -13,7 +13,16 @@ from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.default_owner import fill_omitted_owners
 from acme_manager.admin_cli.declarative.impacts import add_impacts
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, KINDS, MOVED_FROM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import (
+    CERTIFICATE,
+    ENDPOINT,
+    ISSUER,
+    KINDS,
+    MOVED_FROM,
+    NEW_CERTIFICATE_DEFAULTS,
+    TOKEN,
+    Kind,
+)
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.pruning import plan_deletions
 from acme_manager.admin_cli.declarative.restorable import add_restore_notes
@@ -208,7 +217,9 @@ def _plan_declaration(
         notes = list(result.get("warnings", ()))
         if declaration.moved_from:
             notes.append(f"there is no {kind.noun} {declaration.moved_from} to rename")
-        settings = {**declaration.settings, "bundle": True} if _omits_bundle(declaration) else declaration.settings
+        defaults = NEW_CERTIFICATE_DEFAULTS if kind is CERTIFICATE else {}
+        omitted = {key: value for key, value in defaults.items() if key not in declaration.key_lines}
+        settings = {**declaration.settings, **omitted}
         yield Change("create", kind, name, settings, list(omit_defaults(settings)), note="; ".join(notes))
         return
     if source_name:

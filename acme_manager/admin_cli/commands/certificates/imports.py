@@ -28,6 +28,7 @@ from acme_manager.admin_cli.confirmation import (
     reject_lost_names,
     request_impacts,
 )
+from acme_manager.admin_cli.declarative.model import NEW_CERTIFICATE_DEFAULTS
 from acme_manager.admin_cli.durations import convert_day_range
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
@@ -324,7 +325,7 @@ def _post(client: ApiClient, path: str, owner: str | None, body: JsonObject) -> 
 def _choose_defaults(preview: JsonObject) -> JsonObject:
     """Return `bundle` for a new certificate, unless an agent has requested the certificate with its own settings."""
     is_new = "impact" in preview and preview["impact"] is None
-    return {"bundle": True} if is_new and not preview["settings"].get("csr") else {}
+    return dict(NEW_CERTIFICATE_DEFAULTS) if is_new and not preview["settings"].get("csr") else {}
 
 
 def _is_about_password(error: ApiError) -> bool:

@@ -48,7 +48,7 @@ from acme_manager.admin_cli.confirmation import (
     reject_lost_names,
     request_impacts,
 )
-from acme_manager.admin_cli.declarative.model import CERTIFICATE
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, NEW_CERTIFICATE_DEFAULTS
 from acme_manager.admin_cli.durations import DAYS, convert_day_range
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import read_input_file
@@ -168,7 +168,7 @@ def request_certificate(
     client = session.client if owner else session.token_client
     if client.is_admin and owner == "":
         raise InvalidInput("--owner is empty", "Give a value, or omit the option.")
-    body = {"bundle": True, **_encode_names(domains), **_encode_settings(settings)}
+    body = {**NEW_CERTIFICATE_DEFAULTS, **_encode_names(domains), **_encode_settings(settings)}
     if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
         body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
         print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
