@@ -18,6 +18,7 @@ from tests.browser.environment import Stage
 from tests.browser.pages import CERTIFICATES, ISSUED_HEADING, NOWHERE, SHOP, SampleData
 from tests.browser.server_thread import ServerThread
 from tests.browser.slow_ca import hold_next_finalization
+from tests.support import closing_check
 from tests.support.agent import Agent
 
 
@@ -100,6 +101,8 @@ def test_first_certificate_goes_from_empty_form_to_host(
     token = (tmp_path / "token").read_text().strip()
     agent = Agent(url=settings["ACME_MANAGER_URL"], token=token, folder=tmp_path)
     assert behind.call(agent.once, *shlex.split(settings["FLAGS"].strip("'"))).exit_code == 0
+    problems = closing_check.find_problems(behind.value.node.read_api)  # the shared cluster also has sample hosts
+    assert [problem for problem in problems if re.search("first/|owner=first", problem.description)] == []
 
     admin.go(script_steps)
     page.get_by_role("link", name="Create an API token").click()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,8 +21,10 @@ from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.util.clock import SystemClock
+from tests.support import closing_check
 from tests.support.fork_server import OurProgram, completed
 from tests.support.program import Program, new_folder
+from tests.support.request_defaults import with_cli_defaults
 
 _ROOT = Path(__file__).parents[2]
 
@@ -42,7 +44,10 @@ class Agent:
         return self.folder / "certificates"
 
     def configure(self, *certificates: Mapping[str, Any], **common: Any) -> None:
-        """Write the configuration with an old modification time. `common` is merged into the previous settings."""
+        """Write the configuration with an old modification time. `common` is merged into the previous settings.
+
+        An entry that requests a certificate gets the defaults of the CLI.
+        """
         self.content["common"] = {
             "certificate_deploy": True,
             "certificate_dir": f"{self.certificates}/",
@@ -50,7 +55,10 @@ class Agent:
             **self.content.get("common", {}),
             **common,
         }
-        self.content["certificate"] = [dict(entry) for entry in certificates]
+        self.content["certificate"] = [
+            dict(entry) if "install" in entry else with_cli_defaults(**entry) for entry in certificates
+        ]
+        self._require_closing_check()
         path = self.folder / "client-config.yml"
         path.with_suffix(".new").write_text(yaml.safe_dump(self.content))
         os.utime(path.with_suffix(".new"), (0, 0))
@@ -58,11 +66,14 @@ class Agent:
 
     async def run(self, *arguments: str) -> subprocess.CompletedProcess[bytes]:
         """Run the program to completion, with `arguments` before the flags for configuration and server."""
+        if self._deploys_certificates(arguments):
+            await trio.to_thread.run_sync(closing_check.before_command, " ".join(["acme-manager-client", *arguments]))
         argv = (*arguments, *self._flags)
         return await completed(argv, folder=self.folder, env=self._environment, program="client")
 
     def runner(self, *flags: str) -> AgentRunner:
         """Return an in-process runner: starting a program takes longer than most runs."""
+        self._require_closing_check(flags)
         given = parse_flags_or_exit(AgentFlags, "agent", [*self._flags, *flags])
         clock = SystemClock()
         metrics = AgentMetrics(CollectorRegistry(), clock.now)
@@ -84,6 +95,7 @@ class Agent:
         self, *flags: str, command: tuple[str, ...] = (), environ: Mapping[str, str] | None = None
     ) -> Iterator[Program]:
         """Run the agent as a service for the duration of a block. Without a `command`, the agent is forked."""
+        self._require_closing_check(flags)
         make_program = Program if command else partial(OurProgram, kind="client")
         program = make_program(
             argv=(*(command or _ARGV), *self._flags, *flags),
@@ -95,6 +107,13 @@ class Agent:
             yield program
         finally:
             program.kill()
+
+    def _deploys_certificates(self, flags: Sequence[str]) -> bool:
+        return bool(self.content.get("certificate")) or "-client.pull-only" in flags
+
+    def _require_closing_check(self, flags: Sequence[str] = ()) -> None:
+        if self._deploys_certificates(flags):
+            closing_check.make_due()
 
     @property
     def _flags(self) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,11 @@ import attrs
 import httpx
 import trio
 
+from tests.support import closing_check
 from tests.support.faults import FaultProxy, fault_proxy
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
-from tests.support.node import Node, new_node
+from tests.support.node import Node, new_node, read_cluster_api
 from tests.support.program import WAIT_TIMEOUT_SECONDS, steady_port
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer
@@ -174,7 +176,8 @@ async def open_cluster(
             token = await leader.new_token()
             for node in nodes:
                 node.token = token
-        yield cluster
+        async with closing_check.at_exit(partial(read_cluster_api, cluster.nodes)):
+            yield cluster
 
 
 def ring_flags(place: Place, port: int, others: Sequence[Place]) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +24,13 @@ from acme_manager.common.storage.errors import VaultNoResponseError, VaultRespon
 from acme_manager.server.embedded_storage.admin_client import BaoAdminClient
 from acme_manager.server.embedded_storage.administration import fetch_raft_state
 from acme_manager.server.embedded_storage.decisions import RaftServer
+from tests.support import closing_check
 from tests.support.cluster import ring_flags
 from tests.support.fork_server import COMMAND_TIMEOUT_SECONDS, completed
 from tests.support.go_clock import set_clock
 from tests.support.namespace_hosts import Network
 from tests.support.network_location import Place
-from tests.support.node import AS_ADMINISTRATOR, Node, new_node
+from tests.support.node import AS_ADMINISTRATOR, Node, new_node, read_cluster_api
 from tests.support.program import EVERYWHERE, free_ports
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
@@ -225,7 +227,8 @@ async def open_embedded_cluster(
                     **node_options,
                 )
             cluster.nodes.append(node)
-        yield cluster
+        async with closing_check.at_exit(partial(read_cluster_api, cluster.nodes)):
+            yield cluster
     finally:
         for node in cluster.nodes:
             cluster.power_off(node)

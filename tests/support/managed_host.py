@@ -99,7 +99,7 @@ async def tended_host(agent: Agent, domain: str) -> AsyncIterator[ManagedHost]:
     reload_fifo = agent.folder / "load"
     os.mkfifo(reload_fifo)
     agent.configure(
-        {"domain": domain, "issuer": ISSUER, "bundle": True, "check": f"{LOOPBACK}:{host.port}"},
+        {"domain": domain, "issuer": ISSUER, "check": f"{LOOPBACK}:{host.port}"},
         cmd_enabled=True,
         cmd_shell=True,
         post_cmd_run=f"echo >{reload_fifo}",

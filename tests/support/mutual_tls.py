@@ -32,8 +32,10 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.support.agent import Agent, agent_of
 from tests.support.embedded_cluster import Embedded, open_embedded_cluster
+from tests.support.intermediate_ca import add_intermediate
 from tests.support.node import Node, node
 from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
+from tests.support.request_defaults import with_cli_defaults
 from tests.support.servers.nginx import nginx
 from tests.support.servers.openbao import POLICY, OpenBao, openbao
 from tests.support.tls import server_files
@@ -107,13 +109,13 @@ class MutualTls:
         """Issue a certificate through the API. `fields` are added to the request, for example `san` or `days`."""
         key = generate_private_key(key_type)
         request = {"issuer": issuer, "domain": name, "csr": _csr(key, name, fields.get("san", "")), **fields}
-        answer = await self.api.post("/api/v1/certificate", json=request)
+        answer = await self.api.post("/api/v1/certificate", json=with_cli_defaults(**request))
         assert answer.is_success, answer.text
         issued = answer.json()
-        return self._save(name, issued["cert"] + issued["ca_issuer"], key_to_pem(key))
+        return self._save(name, issued["cert"], key_to_pem(key))
 
     def copy_from(self, agent: Agent, name: str, issuer: str = CLIENT_ISSUER) -> ClientCertificate:
-        """Copy the certificate and key that an agent has installed now. The certificate needs `bundle: true`."""
+        """Copy the certificate and key that an agent has installed now."""
         files = agent.certificates / issuer
         return self._save(name, (files / f"{name}.crt").read_text(), (files / f"{name}.key").read_text())
 
@@ -154,8 +156,13 @@ class MutualTls:
 
 
 @asynccontextmanager
-async def mutual_tls(folder: Path, *, embedded: bool = False, **node_options: Any) -> AsyncIterator[MutualTls]:
-    """Start all programs. `node_options` are those of `new_node`, for example `common` or `sections`."""
+async def mutual_tls(
+    folder: Path, *, embedded: bool = False, intermediate: bool = True, **node_options: Any
+) -> AsyncIterator[MutualTls]:
+    """Start all programs. `node_options` are those of `new_node`, for example `common` or `sections`.
+
+    Without `intermediate`, the root of the external engine signs the certificates.
+    """
     async with AsyncExitStack() as stack:
         bao = None
         cluster = None
@@ -168,6 +175,8 @@ async def mutual_tls(folder: Path, *, embedded: bool = False, **node_options: An
         else:
             bao = await stack.enter_async_context(openbao(folder))
             await create_private_ca(bao)
+            if intermediate:
+                await add_intermediate(bao)
             server = await stack.enter_async_context(node(folder, bao=bao, issuers=ISSUERS, **node_options))
         api = await stack.enter_async_context(server.client())
         await _wait_for_healthy_issuers(api)

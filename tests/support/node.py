@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import ssl
 import sys
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,9 @@ import attrs
 import httpx
 import yaml
 
+from tests.support import closing_check
 from tests.support.fork_server import A_DAY_LATER, OurProgram
-from tests.support.network_location import here
+from tests.support.network_location import here, trusting
 from tests.support.priority import get_node_niceness
 from tests.support.program import Program, free_port, new_folder, on_free_ports
 from tests.support.servers.dns_server import DnsServer
@@ -45,6 +47,20 @@ class Node:
         """Return a client without a token on the node's own host, so that network faults don't affect it."""
         wire = self.program.place.wire()
         return httpx.AsyncClient(base_url=self.url, headers=headers, transport=wire, trust_env=False, timeout=120)
+
+    @contextmanager
+    def open_sync_client(self, tls: ssl.SSLContext | None = None) -> Iterator[httpx.Client]:
+        """Yield an administrator's blocking client on the node's own host."""
+        client = httpx.Client(
+            base_url=self.url, headers=AS_ADMINISTRATOR, verify=tls or trusting(), trust_env=False, timeout=120
+        )
+        with self.program.place.entered(), client:
+            yield client
+
+    def read_api(self, path: str) -> Any:
+        """Return the JSON that an administrator gets for a path below /api/v1. Blocks the thread."""
+        with self.open_sync_client() as client:
+            return client.get(f"/api/v1{path}").raise_for_status().json()
 
     async def new_token(self, username: str = "alice", **params: Any) -> str:
         """Create a token as the administrator, with all scopes unless `scope` is given."""
@@ -144,9 +160,15 @@ async def node(folder: Path, *, ready: bool = True, **options: Any) -> AsyncIter
     try:
         if ready:
             running.token = await running.new_token()
-        yield running
+        async with closing_check.at_exit(running.read_api):
+            yield running
     finally:
         running.program.kill()
+
+
+def read_cluster_api(nodes: Sequence[Node], path: str) -> Any:
+    """Like `Node.read_api`, with the first node that is running."""
+    return next((member for member in nodes if member.program.alive), nodes[0]).read_api(path)
 
 
 def _vault(bao: OpenBao | None) -> dict[str, str]:

@@ -10,11 +10,20 @@ from pathlib import Path
 import pytest
 
 from scripts.packages.system import DebianContainer, boot_container
+from tests.support import closing_check
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import find_program
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "config/systemd/acme-manager-client.service"
+
+
+class _CheckedContainer(DebianContainer):
+    """A container whose commands for the agent involve the closing check."""
+
+    def run(self, script: str, *, fails: bool = False) -> str:
+        closing_check.before_command(script)
+        return super().run(script, fails=fails)
 
 
 @contextmanager
@@ -39,7 +48,7 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
     with boot_container(
         root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
     ) as system:
-        yield system
+        yield _CheckedContainer(system.root, system.leader)
 
 
 def wait_for_shell_condition(system: DebianContainer, condition: str) -> None:

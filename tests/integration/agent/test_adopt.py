@@ -52,7 +52,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         validate_key_and_chain(discovered.certificate, discovered.chain, discovered.key)
 
         agent = agent_of(tmp_path, server.url, server.token)
-        entry = {"domain": NAME, "issuer": "ca", "bundle": True, "check": f"{ADDRESS}:443"}
+        entry = {"domain": NAME, "issuer": "ca", "check": f"{ADDRESS}:443"}
         agent.configure(entry, cmd_enabled=True, post_cmd_run=f"{host.folder}/bin/nginx -s reload")
         imported = await agent.run("-import", str(folder))
         assert imported.returncode == 0, imported

@@ -104,7 +104,7 @@ async def test_a_management_board_gets_a_certificate_for_a_key_that_never_leaves
             agent = agent_of(tmp_path, site.node.url, site.node.token)
             env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "wrong"}
             env["PATH"] = f"{Path(sys.executable).parent}:{PATH}"
-            entry = {"name": "bmc", "program": "redfish", "env": env, "check": board.at}
+            entry = {"name": "bmc", "program": "redfish", "env": env}
             agent.content["destinations"] = [entry]
             own = {"domain": "bmc.example.test", "issuer": "pebble", "destinations": ["bmc"], "device_key": True}
             agent.configure(own)

@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.keys import key_to_pem
 from tests.integration.agent.certbot_host import SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
+from tests.support import closing_check
 from tests.support.agent import agent_of
 from tests.support.loopback_address import ADDRESS
 from tests.support.node import API_KEY, node
@@ -109,7 +110,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
 
         for name in NAMES:
             (link,) = re.findall(rf'"certificate-request\?([^"]*domain={name}[^"]*)"', listed)
-            await admin.send("certificate-request", **dict(parse_qsl(link)), issuer="ca")
+            await admin.send("certificate-request", **dict(parse_qsl(link)), issuer="ca", bundle="on")
 
             async def has(name: str = name) -> bool:
                 return (await api.get(f"/api/v1/certificate/ca/{name}")).status_code == 200
@@ -120,5 +121,6 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
             done = await host.enter(await admin.line(f"alice/ca/{name}"), "-yes")
             assert done.returncode == 0, done.stdout
             assert served_certificate(name) == issued
+        await closing_check.run_now()  # the next report has the same host name, and no deployments
         await agent.once("-client.tls-skip-verify")
         assert "unknown" not in {state for state, _ in (await states()).values()}

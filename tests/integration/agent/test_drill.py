@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from tests.integration.site import eventually, open_site
+from tests.support import closing_check
 from tests.support.agent import agent_of
 from tests.support.managed_host import tended_host
 from tests.support.node import AS_ADMINISTRATOR
@@ -35,6 +36,7 @@ async def test_drill_measures_until_certificates_are_served_and_matches_independ
 
         await eventually(all_served)
         services[-1].kill()
+        closing_check.allow("arriving", about="carol.example.test", reason="the drill has to miss one host")
         before = [await host.serial() for host in hosts]
 
         body = {"all": True, "share": 100}

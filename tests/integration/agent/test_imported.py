@@ -18,6 +18,7 @@ from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT, sign_csr
 from tests.integration.agent.web_host import served_certificate, web_host
 from tests.integration.site import case, eventually, open_site
+from tests.support import closing_check
 from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of
 from tests.support.loopback_address import ADDRESS
@@ -48,7 +49,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
     async with open_site(tmp_path) as site, web_host(tmp_path) as host, site.node.client() as client:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
         agent.configure(
-            {"name": "shop", "issuer": "imported", "domain": DOMAIN, "bundle": True, "check": f"{ADDRESS}:443"},
+            {"name": "shop", "issuer": "imported", "domain": DOMAIN, "check": f"{ADDRESS}:443"},
             cmd_enabled=True,
             post_cmd_run=f"{host.folder}/bin/nginx -s reload",
         )
@@ -122,7 +123,9 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
 
 async def check_chain_renewal(agent, flags, run_command, tmp_path: Path) -> None:
     """Import one leaf with two versions of its CA certificate, and check that the agent fetches each version once."""
-    agent.configure({"name": "ov", "issuer": "imported", "domain": "ov.example.test", "bundle": False})
+    closing_check.allow("alert", about="Manual renewal due: shop", reason="shop was rolled back to 40 days")
+    entry = {"name": "ov", "issuer": "imported", "domain": "ov.example.test", "bundle": False}
+    agent.configure(*agent.content["certificate"], entry)
     chain_file = get_certificate_paths(CommonSection(certificate_dir=agent.certificates), "ov").chain
     if "-client.pull-only" not in flags:
         await agent.once()

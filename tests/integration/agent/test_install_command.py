@@ -12,9 +12,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.run import INCOMPLETE
 from tests.integration.agent.web_host import PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import case, eventually, leaf, open_site
+from tests.support import closing_check
 from tests.support.cluster import open_cluster
 from tests.support.loopback_address import ADDRESS
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.request_defaults import with_cli_defaults
 
 
 async def is_plain() -> bool:
@@ -28,7 +30,8 @@ async def is_plain() -> bool:
 
 async def issue(node: Node, domain: str, **fields: str) -> bytes:
     async with node.client() as client:
-        answer = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": domain, **fields})
+        request = with_cli_defaults(issuer="pebble", domain=domain, **fields)
+        answer = await client.post("/api/v1/certificate", json=request)
         assert answer.status_code == 201, answer.text
         return leaf(answer.json()).public_bytes(Encoding.DER)
 
@@ -75,6 +78,19 @@ async def check_entry_changes(host) -> None:
     config.write_text(f"{remaining}\n  - {{domain: api.example.test, issuer: pebble}}\n")
     assert await host.run_agent() == INCOMPLETE
     config.write_text(f"{remaining}\n")
+    assert await host.run_agent() == 0
+
+
+async def check_return_after_removal(node: Node, host, admin: Administrator, key: str) -> None:
+    await closing_check.run_now()
+    async with node.anonymous(**AS_ADMINISTRATOR) as api:
+        (own,) = [
+            token for token in (await api.get("/api/v1/token")).json() if token.get("purpose", "").startswith("host ")
+        ]
+        (await api.delete(f"/api/v1/token/{own['id']}")).raise_for_status()
+    done = await host.enter(await admin.line(key), "-yes")
+    assert "www.example.test is installed" in done.stdout, done.stdout
+    closing_check.allow("alert", about="host add", reason="the new token covers only one of the certificates")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
@@ -141,15 +157,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             await check_entry_changes(host)
 
         with case("a host that was removed comes back"):
-            async with site.node.anonymous(**AS_ADMINISTRATOR) as api:
-                (own,) = [
-                    token
-                    for token in (await api.get("/api/v1/token")).json()
-                    if token.get("purpose", "").startswith("host ")
-                ]
-                (await api.delete(f"/api/v1/token/{own['id']}")).raise_for_status()
-            done = await host.enter(await admin.line(key), "-yes")
-            assert "www.example.test is installed" in done.stdout, done.stdout
+            await check_return_after_removal(site.node, host, admin, key)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
@@ -171,7 +179,7 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
         first.program.kill()
         leader = await cluster.wait_for_leader(cluster.others(first))
         async with leader.client() as owner:
-            edited = {"issuer": "pebble", "domain": name, "san": new}
+            edited = with_cli_defaults(issuer="pebble", domain=name, san=new)
             (await owner.put("/api/v1/certificate", json=edited)).raise_for_status()
         await issue(leader, new)
         assert await host.run_agent() == 0

@@ -15,6 +15,7 @@ from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of
 from tests.support.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
 from tests.support.node import API_KEY, AS_ADMINISTRATOR
+from tests.support.request_defaults import with_cli_defaults
 
 OWN = {"issuer": SERVER_ISSUER, "domain": "own.example.test"}
 
@@ -40,7 +41,8 @@ async def test_host_with_both_kinds_of_entry_follows_a_shared_certificate(tmp_pa
             assert chain
             return leaf
 
-        request = {"issuer": SERVER_ISSUER, "name": "shared", "domain": "www.example.test"}
+        # The entry's `bundle` has to add the chain.
+        request = with_cli_defaults(issuer=SERVER_ISSUER, name="shared", domain="www.example.test", bundle=False)
         (await site.api.post("/api/v1/certificate", json=request)).raise_for_status()
         rights = "--scope create --scope read --scope update --scope delete --domain own.example.test --install shared"
         token = json.loads(await run_command(f"token create --owner alice {rights} --json"))["token"]

@@ -19,6 +19,7 @@ from tests.integration.site import Site, case, leaf, open_site
 from tests.support.node import API_KEY, AS_ADMINISTRATOR
 from tests.support.preloaded_script import preloaded
 from tests.support.program import new_folder
+from tests.support.request_defaults import with_cli_defaults
 from tests.support.servers.sshd import sshd
 
 CERTIFICATE = {"issuer": "pebble", "domain": "www.example.test"}
@@ -62,7 +63,7 @@ async def open_network(folder: Path) -> AsyncIterator[Network]:
         async with open_site(folder, sections=TLS) as site, site.node.anonymous() as browser, site.node.client() as api:
             admin = Administrator(browser)
             await admin.send("login", secret=API_KEY)
-            (await api.post("/api/v1/certificate", json={**CERTIFICATE, "key_type": "ec256"})).raise_for_status()
+            (await api.post("/api/v1/certificate", json=with_cli_defaults(**CERTIFICATE))).raise_for_status()
             yield Network(folder, site, api, admin, program)
 
 
@@ -108,11 +109,13 @@ async def test_targets_are_set_up_renewed_and_undone(tmp_path: Path) -> None:
                     await check_new_and_enrolled_host(network, hosts[name], target)
             await network.renew_with_new_key()
             for name, target in targets.items():
-                with case(f"{name}: renewal and undo"):
+                with case(f"{name}: renewal"):
                     assert await hosts[name].run_agent() == 0
                     assert await network.is_current(target)
-                    await run_setup(hosts[name], "-undo -all")
-                    assert not read_files(hosts[name], "etc/**/*")
+            for name, host in hosts.items():
+                with case(f"{name}: undo"):
+                    await run_setup(host, "-undo -all")
+                    assert not read_files(host, "etc/**/*")
 
 
 async def check_new_and_enrolled_host(network: Network, host: WebHost, target: RemoteTarget) -> None:
@@ -151,12 +154,15 @@ async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> 
                 assert list_destinations(host) == ["synology-127.0.0.1", "ssh-127.0.0.1", "ssh-127.0.0.1-2"]
 
             with case("another certificate can't overwrite the first"):
-                await network.api.post("/api/v1/certificate", json={**CERTIFICATE, "domain": "b.example.test"})
+                request = with_cli_defaults(issuer="pebble", domain="b.example.test")
+                await network.api.post("/api/v1/certificate", json=request)
                 line = await network.print_command(first, "alice/pebble/b.example.test")
                 assert "overwrite each other" in await install(host, line, first.flags, 1)
 
             with case("the device is recognized by the delivered key, which no trusted CA vouches for"):
                 assert "ssh-127.0.0.1-2 keeps its certificate" in await run_setup(host, "-undo")
+                async with network.site.node.anonymous(**AS_ADMINISTRATOR) as api:  # as the output advises
+                    (await api.delete("/api/v1/hosts/alice/ssh-127.0.0.1-2")).raise_for_status()
                 await network.renew_with_new_key()
                 assert await host.run_agent() == 0
                 assert [await network.is_current(target) for target in (nas, first, second)] == [True, True, False]

@@ -6,7 +6,6 @@ stands for a Docker container; `scripts/release --check compose` uses real conta
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 import sys
@@ -18,11 +17,11 @@ import pytest
 
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
+from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
 from tests.support.program import find_program
 
 pytestmark = pytest.mark.starts_first
 
-CERTIFICATE = {"issuer": "dev", "domain": "demo.example.test"}  # the first certificate in development mode
 PASSWORD = "s3cret-for-the-keystore"
 DROP_INS = "/etc/systemd/system/acme-manager-client.service.d"
 DOCKER = """#!/bin/sh
@@ -31,7 +30,6 @@ systemctl cat "container-$5" >/dev/null || exit
 systemctl is-active --quiet "container-$5" && echo true || echo false
 """
 PREPARE = f"""
-systemd-run --quiet --property=StandardOutput=file:/srv/server {sys.prefix}/bin/acme-manager-server -dev
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
 cp {UNIT} /etc/systemd/system/
 echo '127.0.0.1 localhost' >/etc/hosts
@@ -42,7 +40,6 @@ for folder in /usr/bin /usr/local/bin; do
 done
 touch /etc/dovecot/private/dovecot.pem /etc/dovecot/private/dovecot.key  # usually from the package ssl-cert
 systemctl daemon-reload
-timeout 120 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
 JAVA_SERVICE = """
 import com.sun.net.httpserver.*;
@@ -60,32 +57,23 @@ TLS_SERVICE = "openssl s_server -www -accept {port} -cert {chain} -cert_chain {c
 
 
 class Host:
-    """A host on which the server runs too."""
+    """A host, and the server that manages its certificate."""
 
-    def __init__(self, machine: DebianContainer) -> None:
+    def __init__(self, machine: DebianContainer, server: MachineServer) -> None:
         self.machine = machine
+        self.server = server
         machine.run(PREPARE)
-        self.banner = dict(
-            re.findall(r"(?m)^  (API|API token|Admin API key) {2,}(\S+)", machine.run("cat /srv/server"))
-        )
-
-    def post(self, path: str, header: str, **fields: str) -> str:
-        body = json.dumps({**CERTIFICATE, **fields})
-        return self.machine.run(shlex.join(["curl", "-sSf", "-H", header, "-d", body, self.banner["API"] + path]))
 
     def install(self, target: str, flags: str, *, exit_code: int) -> str:
-        response = self.post("/enrollments?owner=dev", f"X-API-Key: {self.banner['Admin API key']}", target=target)
-        command = json.loads(response)["install_command"].replace("sudo ", "")
+        command = self.server.create_install_command(target)
         output = self.machine.run(f"set +e; {command} -yes {flags}; [ $? = {exit_code} ]")
         assert PASSWORD not in output
         return output
 
     def renew_and_expect_handshakes(self, *endpoints: str) -> None:
-        installed = (
-            "openssl x509 -noout -serial -in /var/lib/acme-manager-client/certificates/dev/demo.example.test.crt"
-        )
+        installed = f"openssl x509 -noout -serial -in {INSTALLED_FILE}"
         old_serial = self.machine.run(installed).strip()
-        self.post("/certificate/renew", f"Authorization: Bearer {self.banner['API token']}")
+        self.server.renew()
         wait_for_shell_condition(self.machine, f'[ "$({installed})" != {old_serial} ]')
         for endpoint in endpoints:
             served = f"timeout 20 openssl s_client -connect {endpoint} </dev/null | openssl x509 -noout -serial"
@@ -165,8 +153,11 @@ def set_up_unconfigured_service(host: Host, target: str) -> None:
 def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_first: tuple[str, ...]) -> None:
     """All targets share one certificate and a sandboxed agent. Each target in `alone_first` also gets a new host."""
     java = f"{find_program('java')} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC @/opt/options /opt/Shop.java"
-    with booted_machine(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine:
-        host = Host(machine)
+    with (
+        booted_machine(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine,
+        open_machine_server(machine, tmp_path) as server,
+    ):
+        host = Host(machine, server)
         host.add_service("shop", "User=www-data", "ExecStartPre=test -e /opt/options", f"ExecStart={java}")
         for target in alone_first:
             set_up_unconfigured_service(host, target)

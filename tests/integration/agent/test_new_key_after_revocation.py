@@ -9,6 +9,7 @@ from cryptography import x509
 
 from acme_manager.agent.run import OK
 from tests.integration.site import case, eventually, open_site
+from tests.support import closing_check
 from tests.support.agent import agent_of
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
@@ -62,7 +63,7 @@ async def run(agent):
 async def start_worker(site, tmp_path):
     token = await site.node.new_token(issuers=[CLIENT_ISSUER])
     worker = agent_of(tmp_path, site.node.url, token)
-    worker.configure({**WORKER, "bundle": True})
+    worker.configure(WORKER)
     await run(worker)
     return worker
 
@@ -127,6 +128,7 @@ async def test_a_running_agent_replaces_its_key_without_waiting_for_its_next_run
             old_key = key_file.read_text()
             (await site.api.post("/api/v1/certificate/replace-key", json=WORKER)).raise_for_status()
             await eventually(has_new_key)
+            await closing_check.run_now()
 
 
 async def test_the_server_replaces_a_key_that_it_generated_despite_the_rate_limit(tmp_path):

@@ -14,10 +14,12 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from tests.integration.site import eventually, open_site
+from tests.support import closing_check
 from tests.support.agent import Agent, agent_of
 from tests.support.program import free_port
 
-WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "san": "api.example.test"}
+# These tests cover the default of the agent's configuration: the chain in a separate file.
+WWW: dict[str, Any] = {"domain": "www.example.test", "issuer": "pebble", "san": "api.example.test", "bundle": False}
 
 
 def serial(agent: Agent, name: str = "pebble/www.example.test") -> int:
@@ -175,6 +177,7 @@ async def test_service_reacts_to_config_changes_and_signals_and_stops_cleanly(tm
             assert "acme_manager_client_build_info{" in scraped
             status = await agent.run("status")
             assert (status.returncode, b"no further run is scheduled" in status.stdout) == (OK, False), status.stdout
+            await closing_check.run_now()
             await service.stop()
             assert service.returncode == 0
             assert site.node.token not in service.log()

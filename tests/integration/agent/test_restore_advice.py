@@ -15,6 +15,7 @@ from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of
 from tests.support.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls
 from tests.support.node import API_KEY
+from tests.support.request_defaults import with_cli_defaults
 
 LOST_CHANGES = {
     "renewed": ["certificate renew alice/renewed"],
@@ -52,8 +53,8 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
             return set(names), set(purposes), leaf.public_key().key_size
 
         for name in LOST_CHANGES:
-            names = {"name": name, "domain": f"{name}.example.test", "san": "old.example.test"}
-            (await site.api.post("/api/v1/certificate", json={"issuer": SERVER_ISSUER, **names})).raise_for_status()
+            request = with_cli_defaults(name=name, domain=f"{name}.example.test", san="old.example.test")
+            (await site.api.post("/api/v1/certificate", json={"issuer": SERVER_ISSUER, **request})).raise_for_status()
         await back_up(site)
         for lines in LOST_CHANGES.values():
             for line in lines:

@@ -16,6 +16,8 @@ import pytest
 from scripts.packages.system import DebianContainer
 from scripts.support.markdown_pages import blocks
 from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
+from tests.integration.agent.machine_server import OWNER, open_machine_server
+from tests.support.mutual_tls import SERVER_ISSUER
 
 pytestmark = pytest.mark.starts_first
 
@@ -57,9 +59,8 @@ RestrictAddressFamilies=AF_NETLINK
 SystemCallFilter=@resources
 """
 
-# Our server, and fresh data for the services.
+# Fresh data for the services.
 PREPARE = f"""
-systemd-run --quiet --property=StandardOutput=file:/srv/server {sys.prefix}/bin/acme-manager-server -dev
 for folder in /var/lib/postgresql /var/lib/mysql /var/lib/redis /etc/postgresql; do
     owner=$(stat --format=%U:%G $folder)
     mount -t tmpfs -o mode=755 tmpfs $folder
@@ -68,7 +69,6 @@ done
 pg_createcluster $(ls /usr/lib/postgresql | tail -1) main
 mariadb-install-db --user=mysql --auth-root-authentication-method=socket --skip-test-db
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
-timeout 60 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
 START = "systemctl start nginx haproxy postgresql mariadb redis-server"
 # Wait until a service serves the newly installed certificate, and print its serial number.
@@ -104,11 +104,17 @@ def served_certificates(system: DebianContainer, before: Mapping[tuple[str, str]
     }
 
 
-def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) -> None:
+def test_each_service_shows_its_renewed_certificate(machine: DebianContainer, tmp_path: Path) -> None:
     machine.run(PREPARE)
-    url, token = re.findall(r"(?m)^  API(?: token)? {2,}(\S+)$", machine.run("cat /srv/server"))
+    with open_machine_server(machine, tmp_path, sections={}) as server:
+        token = server.post("/token", username=OWNER, scope=["create", "read", "update", "delete"])["token"]
+        check_services(machine, f"{server.node.url}/api/v1", token)
+
+
+def check_services(machine: DebianContainer, url: str, token: str) -> None:
     write(machine, "/etc/acme-manager/token", token)
-    write(machine, "/etc/acme-manager/client-config.yml", (CONFIG + OWN).replace("letsencrypt", "dev"))
+    machine.run("chmod 600 /etc/acme-manager/token")
+    write(machine, "/etc/acme-manager/client-config.yml", (CONFIG + OWN).replace("letsencrypt", SERVER_ISSUER))
     write(machine, "/etc/default/acme-manager-client", f"ACME_MANAGER_URL={url}")
     write(machine, "/etc/systemd/system/acme-manager-client.service", UNIT.read_text())
     write(machine, "/etc/systemd/system/acme-manager-client.service.d/mine.conf", DROP_IN)

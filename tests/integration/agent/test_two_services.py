@@ -16,10 +16,12 @@ from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.state import local_deployments
 from acme_manager.agent.verification import service_results, verifier
 from tests.integration.site import case, open_site
+from tests.support import closing_check
 from tests.support.fork_server import completed
 from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.program import PATH
 from tests.support.reloadable_service import ReloadableService, build_entry_settings, open_two_services
+from tests.support.request_defaults import with_cli_defaults
 
 CERTIFICATE = {"issuer": "pebble", "domain": "www.example.test", "name": "www"}
 
@@ -31,7 +33,7 @@ class Host:
     services: dict[str, ReloadableService]
 
     async def set_up_both_services(self) -> None:
-        entry = {**CERTIFICATE, "bundle": True, **build_entry_settings(self.services)}
+        entry = with_cli_defaults(**CERTIFICATE | build_entry_settings(self.services))
         folder = f"{self.places.path}/certificates"
         common = {"certificate_dir": folder, "certificate_deploy": True, "cmd_enabled": True, "look": False}
         self.places.config.write_text(yaml.safe_dump({"common": common, "certificate": [entry]}))
@@ -44,6 +46,7 @@ class Host:
 
     async def run_agent(self) -> None:
         """Run the agent as after a reload, which ends every backoff."""
+        closing_check.make_due()
         await HostEnroller.for_enrolled_host(self.places).create_agent_runner().plan_and_apply(forced=True)
 
     async def run_service_command(self, *arguments: str) -> None:

@@ -6,12 +6,14 @@ The host is a container with this machine's programs and its own network, as in 
 from __future__ import annotations
 
 import re
-import shlex
+import ssl
 import sys
+from contextlib import contextmanager
+from html import unescape
 
 from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
+from tests.integration.agent.machine_server import DOMAIN, open_machine_server
 
-NAME = "demo.example.test"  # the first certificate in development mode
 CURL = "curl -fsS --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key"
 PREPARE = f"""
 mkdir -p /srv/packages /etc/acme-manager
@@ -24,48 +26,52 @@ $leaf -subj /CN=host -keyout /etc/acme-manager/client.key -out /etc/acme-manager
 cp root.pem /usr/local/share/ca-certificates/root.crt
 cat root.pem >>/etc/ssl/certs/ca-certificates.crt
 ln -s /srv/root.pem /etc/ssl/certs/$(openssl x509 -noout -hash -in root.pem).0
-systemd-run --quiet --property=StandardOutput=file:/srv/server {sys.prefix}/bin/acme-manager-server -dev \\
-  -server.agent-packages=/srv/packages -server.tls-cert-file=/srv/server.pem -server.tls-key-file=/srv/server.key \\
-  -server.tls-client-ca-file=/srv/root.pem
+cat /etc/acme-manager/client.crt /etc/acme-manager/client.key >client.pem
 mkdir -p deb/DEBIAN deb/usr/bin deb/usr/lib/systemd/system
 ln -s {sys.prefix}/bin/acme-manager-client deb/usr/bin/
 cp {UNIT} deb/usr/lib/systemd/system/
-timeout 90 sh -c "until grep 'Press Ctrl-C' /srv/server; do sleep 0.1; done"
 """
 OFFER = """
 printf '%s\\n' 'Package: acme-manager-client' 'Version: {0}' 'Architecture: all' 'Maintainer: m' 'Description: d' \\
   >/srv/deb/DEBIAN/control
 dpkg-deb --build /srv/deb /srv/packages/acme-manager-client_{0}_$(dpkg --print-architecture).deb
 """
-COMMAND_FROM_PAGE = """
-import html, re, ssl, sys, httpx
-tls = ssl.create_default_context(cafile="/srv/root.pem")
-tls.load_cert_chain("/etc/acme-manager/client.crt", "/etc/acme-manager/client.key")
-with httpx.Client(base_url=sys.argv[1], follow_redirects=True, timeout=60, verify=tls) as client:
-    def send(page, **fields):
-        token = re.search(r'name="form_token" value="([^"]+)"', client.get(page).text)
-        return client.post(page, data={"form_token": token[1], **fields}).text
-    send("login", secret=sys.argv[2])
-    page = send("host-add", certificate=sys.argv[3]) if sys.argv[3:] else client.get("hosts").text
-    print(html.unescape(re.search("<pre[^>]*>(curl .*)</pre>", page)[1]).replace("sudo ", ""))
-"""
+
+
+@contextmanager
+def open_server_with_client_authentication(machine, folder):
+    machine.run(f"{PREPARE}{OFFER.format('1.9.0')}")
+    client_tls = ssl.create_default_context(cafile=folder / "root.pem")
+    client_tls.load_cert_chain(folder / "client.pem")
+    flags = (
+        f"-server.agent-packages={folder}/packages",
+        f"-server.tls-cert-file={folder}/server.pem",
+        f"-server.tls-key-file={folder}/server.key",
+        f"-server.tls-client-ca-file={folder}/root.pem",
+    )
+    with open_machine_server(machine, folder, client_tls=client_tls, sections={}, flags=flags) as server:
+        yield server
+
+
+def read_upgrade_command_from_page(server):
+    with server.node.open_sync_client(server.client_tls) as client:
+        page = client.get("/ui/hosts").raise_for_status().text
+    return unescape(re.search("<pre[^>]*>(curl .*)</pre>", page)[1]).replace("sudo ", "")
 
 
 def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
-    with booted_machine(tmp_path, "systemd-nspawn", "nginx", "apt-get") as machine:
-        machine.run(f"{PREPARE}{OFFER.format('1.9.0')}systemctl start nginx")
-        url, key = re.findall(r"(?m)^  (?:Web UI|Admin API key) +(\S+)", machine.run("cat /srv/server"))
-
-        def command_from_page(*certificate):
-            words = [f"{sys.prefix}/bin/python", "-c", COMMAND_FROM_PAGE, url, key, *certificate]
-            return machine.run(shlex.join(words)).strip()
+    with (
+        booted_machine(tmp_path, "systemd-nspawn", "nginx", "apt-get") as machine,
+        open_server_with_client_authentication(machine, tmp_path) as server,
+    ):
+        machine.run("systemctl start nginx")
 
         def installed_version():
             return machine.run("dpkg-query --show --showformat='${Version}' acme-manager-client")
 
-        install = command_from_page(f"dev/dev/{NAME}")
+        install = server.create_install_command()
         assert install.startswith(CURL)
-        assert f"{NAME} is installed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
+        assert f"{DOMAIN} is installed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
         wait_for_shell_condition(machine, "systemctl is-active acme-manager-client && acme-manager-client status")
         assert "is up to date" in machine.run("acme-manager-client upgrade")
 
@@ -76,6 +82,6 @@ def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
         assert installed_version() == "1.10.0"
 
         machine.run(OFFER.format("1.10.0+3.gabc123"))
-        machine.run(command_from_page())
+        machine.run(read_upgrade_command_from_page(server))
         assert installed_version() == "1.10.0+3.gabc123"
         machine.run("acme-manager-client -client.once")

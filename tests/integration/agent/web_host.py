@@ -20,6 +20,7 @@ import httpx
 import trio
 
 from acme_manager.common.config import dotenv
+from tests.support import closing_check
 from tests.support.loopback_address import ADDRESS, reserve_address
 from tests.support.preloaded_script import preloaded
 from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, get, new_folder
@@ -74,6 +75,7 @@ class WebHost:
 
     async def enter(self, line: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Run an install command with flags for `setup`, without a terminal."""
+        await trio.to_thread.run_sync(closing_check.before_command, line)
         if "-target=" not in shlex.join([line, *flags]):
             flags = ("-web-server=nginx", *flags)
         setup_flags = shlex.join([f"-root={self.folder}", *flags])
@@ -96,6 +98,7 @@ class WebHost:
 
     async def run_agent(self) -> int:
         """Run the agent once as the service does, and return its exit code."""
+        closing_check.make_due()
         etc = self.folder / "etc"
         variables = dotenv.read_dotenv(etc / "default/acme-manager-client")
         files = {"config-path": "client-config.yml", "token-file": "token"}
@@ -156,6 +159,7 @@ class Administrator:
         page = await self.send("host-add", certificate=certificate, **fields)
         match = re.search(r"<pre[^>]*>(curl .*)</pre>", page)
         assert match, page
+        assert "https://" in match[1], "Start the server with `sections=TLS`, because a user's server has TLS."
         return unescape(match[1])
 
     async def sees(self, certificate: str, text: str) -> bool:

@@ -69,7 +69,7 @@ class Host:
     async def start(self) -> None:
         """Install the certificate, and then start the services and the agent, in the order of a boot."""
         self.write_hook()
-        entry = {"name": self.name, "domain": self.domain, "issuer": ISSUER, "bundle": True, "formats": ["combined"]}
+        entry = {"name": self.name, "domain": self.domain, "issuer": ISSUER, "formats": ["combined"]}
         hook = f"sh {self.agent.folder}/hook"
         self.agent.configure(entry, verify=True, cmd_enabled=True, post_cmd_run=hook)
         first_run = await self.agent.run("-client.pull-only", "-client.once")

@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 
 from tests.integration.health.fleet import PORTS, Host
+from tests.support.intermediate_ca import read_root
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao
 
@@ -39,8 +40,8 @@ async def observe(bao: OpenBao, host: Host, current_serial: str) -> set[Answer]:
 async def create_client(bao: OpenBao, folder: Path, *, rsa_only: bool = False) -> ssl.SSLContext:
     """Return an ordinary client, or an old client that supports no ECDSA certificates."""
     trust_file = folder / "observer.pem"
-    root_and_crl = [(await bao.api("GET", f"pki/cert/{name}"))["data"]["certificate"] for name in ("ca", "crl")]
-    trust_file.write_text("\n".join(root_and_crl))
+    crl = (await bao.api("GET", "pki/cert/crl"))["data"]["certificate"]
+    trust_file.write_text(f"{await read_root(bao)}\n{crl}")
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.load_verify_locations(trust_file)
     client.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF

@@ -16,7 +16,9 @@ from tests.integration.health.fleet import ISSUER
 from tests.integration.health.interfaces import Interfaces
 from tests.integration.issuance.pki_site import POLICY, READ_ROLES, create_engine
 from tests.integration.storage.roles import make_role, set_policy
+from tests.support import closing_check
 from tests.support.fork_server import QUICK_PRESENCE
+from tests.support.intermediate_ca import add_intermediate
 from tests.support.node import AS_ADMINISTRATOR, Node, new_node
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.mailbox import mailbox
@@ -57,10 +59,11 @@ class Server:
 
 
 @asynccontextmanager
-async def open_server(folder: Path) -> AsyncIterator[Server]:
+async def open_server(folder: Path, **node_options: Any) -> AsyncIterator[Server]:
     async with openbao(folder) as bao, mailbox() as box:
         _, webhook = box.receivers
         await create_engine(bao)
+        await add_intermediate(bao)
         await set_policy(bao, "pki", POLICY + READ_ROLES)
         role = await make_role(bao, token_policies=["shipped", "pki"])
         node = new_node(
@@ -70,10 +73,11 @@ async def open_server(folder: Path) -> AsyncIterator[Server]:
             issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
             common={"notifications": [webhook]},
             flags=("-check-issuer-interval=10s",),
+            **node_options,
         )
         node.program.env = {**node.program.env, QUICK_PRESENCE: "1"}
         with ExitStack() as stack:
             stack.callback(node.program.kill)
             await node.start()
-            async with node.anonymous(**AS_ADMINISTRATOR) as client:
+            async with node.anonymous(**AS_ADMINISTRATOR) as client, closing_check.at_exit(node.read_api):
                 yield Server(bao=bao, node=node, interfaces=Interfaces(client, box))

@@ -22,8 +22,11 @@ from tests.integration.health.observer import Answer, observe
 from tests.integration.health.server import Server, open_server, retry
 from tests.integration.issuance.pki_site import OPEN_ROLE, ROOT
 from tests.integration.site import case
+from tests.support import closing_check
 from tests.support.agent import agent_of
+from tests.support.intermediate_ca import add_intermediate
 from tests.support.namespace_hosts import why_no_hosts
+from tests.support.request_defaults import with_cli_defaults
 
 pytestmark = [
     pytest.mark.skipif(bool(why_no_hosts()), reason="agents search for services only in an isolated network"),
@@ -139,7 +142,7 @@ async def change_root(site: Site, host: Host, service: str) -> Symptom:
     host.write_hook(skipped_service=service)
     (old_root,) = await retry(partial(site.interfaces.get, f"issuers/{ISSUER}/roots"))
     new_root = await site.bao.api("POST", "pki/root/generate/internal", {**ROOT, "common_name": "Second Root"})
-    await site.bao.api("POST", "pki/config/issuers", {"default": new_root["data"]["issuer_id"]})
+    await add_intermediate(site.bao, "Second Intermediate", root=new_root["data"]["issuer_id"])
     await site.post(f"issuers/{ISSUER}/roots/retire", fingerprint=old_root["fingerprint"], force=True)
     for renewed_host in site.hosts:
         await site.renew(renewed_host)
@@ -202,17 +205,12 @@ async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
                     await retry(partial(node.new_token, name, issuers=[ISSUER], domains=[f"{name}.example.test"])),
                 )
                 host = Host(name=name, address=f"127.0.7.{number}", agent=agent, stack=stack)
-                await site.post(
-                    f"certificate?owner={name}",
-                    name=name,
-                    domain=host.domain,
-                    issuer=ISSUER,
-                    key_type="ec256",
-                    bundle=True,
-                )
+                request = with_cli_defaults(name=name, domain=host.domain, issuer=ISSUER)
+                await site.post(f"certificate?owner={name}", **request)
                 await host.start()
                 site.hosts.append(host)
             yield site
+            await closing_check.run_now()
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])

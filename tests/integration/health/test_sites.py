@@ -28,8 +28,10 @@ from tests.integration.health.observer import create_client
 from tests.integration.health.server import TIMEOUT_SECONDS, Server, open_server, retry
 from tests.integration.health.web_servers import Apache, Haproxy, Nginx, WebServer
 from tests.integration.site import eventually
+from tests.support import closing_check
 from tests.support.agent import Agent, agent_of
 from tests.support.namespace_hosts import why_no_hosts
+from tests.support.request_defaults import with_cli_defaults
 from tests.support.self_signed import write_certificate
 
 pytestmark = [
@@ -63,7 +65,7 @@ async def install_certificates(
         for label, (key_type, subdomains) in MANAGED.items():
             name = f"{web_server.name}-{label}"
             domain, *san = (f"{subdomain}.{web_server.domain}" for subdomain in subdomains)
-            entry = {"name": name, "domain": domain, "san": ",".join(san), "issuer": ISSUER, "bundle": True}
+            entry = with_cli_defaults(name=name, domain=domain, san=",".join(san), issuer=ISSUER)
             await server.post(f"certificate?owner={OWNER}", **entry, key_type=key_type)
             entries.append({**entry, "key_type": key_type, "formats": ["combined"]})
             installed = agent.certificates / f"{name}.combined.pem"
@@ -104,7 +106,7 @@ async def write_unmanaged_certificates(server: Server, web_server: WebServer) ->
             "key_bits": 256,
         }
         issued = (await server.bao.api("POST", "pki/issue/open", request))["data"]
-        files[label].write_text(f"{issued['certificate']}\n{issued['private_key']}\n")
+        files[label].write_text(f"{issued['certificate']}\n{issued['issuing_ca']}\n{issued['private_key']}\n")
     write_certificate(files["placeholder"], "ECDSA", ["localhost"], days=365)
     web_server.certificate_files |= files
 
@@ -211,5 +213,6 @@ async def test_status_matches_what_clients_of_every_site_get(
                 if found:
                     for web_server in web_servers:
                         web_server.copy_configuration(tmp_path / f"round-{round_number}")
-    if disagreements:
-        pytest.fail("\n".join([*disagreements, f"The configurations are in {tmp_path}/round-*"]), pytrace=False)
+            if disagreements:
+                pytest.fail("\n".join([*disagreements, f"The configurations are in {tmp_path}/round-*"]), pytrace=False)
+            await closing_check.run_now()

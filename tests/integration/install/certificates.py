@@ -13,6 +13,8 @@ from acme_manager.common.util.clock import SystemClock
 from tests.integration.health.fleet import ISSUER
 from tests.integration.health.server import Server
 from tests.integration.install.scenarios import OldCertificate
+from tests.support.intermediate_ca import read_root
+from tests.support.request_defaults import with_cli_defaults
 
 _OWNER = {"owner": "web"}
 
@@ -38,17 +40,23 @@ def issue_old_certificate(certificate: OldCertificate, *, days: int = 60) -> str
 
 async def read_roots(server: Server) -> str:
     """Return the roots of the old and the new certificates."""
-    new_root = (await server.bao.api("GET", "pki/cert/ca"))["data"]["certificate"]
+    new_root = await read_root(server.bao)
     return f"{new_root}\n{get_old_ca().cert_pem.bytes().decode()}"
 
 
 async def issue_new_certificate(server: Server, certificate_id: str, names: Sequence[str], *, exists: bool) -> int:
-    """Request a certificate with the default key type, or change its names. Return the serial number."""
-    body = {"name": certificate_id, "issuer": ISSUER, "domain": names[0], "san": ",".join(names[1:])}
+    """Request a certificate with the CLI's defaults, or change its names. Return the serial number."""
+    body = with_cli_defaults(name=certificate_id, issuer=ISSUER, domain=names[0], san=",".join(names[1:]))
     method = "PUT" if exists else "POST"
     response = await server.interfaces.client.request(method, "/api/v1/certificate", params=_OWNER, json=body)
     assert response.is_success, response.text
     return x509.load_pem_x509_certificate(response.json()["cert"].encode()).serial_number
+
+
+async def remove_hosts(server: Server) -> None:
+    """Remove all hosts from the server's list, as an administrator does after an undo."""
+    for host in await server.interfaces.get("hosts"):
+        (await server.interfaces.client.delete(f"/api/v1/hosts/{host['owner']}/{host['name']}")).raise_for_status()
 
 
 async def create_install_command(server: Server, certificate_id: str) -> str:

@@ -17,6 +17,7 @@ import trio
 from tests.integration.agent.web_host import CLIENT
 from tests.integration.health.server import TIMEOUT_SECONDS
 from tests.integration.health.web_servers import WebServer
+from tests.support import closing_check
 from tests.support.preloaded_script import preloaded
 from tests.support.program import PATH, Program, new_folder
 from tests.support.source_tree import THIS_CHECKOUT, SourceTree
@@ -46,7 +47,15 @@ from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.verification import service_config
 
 assert main.__file__.startswith({source!r})
-service_config._CONFIG_ROOT = pathlib.Path("/none")  # searching the machine's /etc is slow
+# Searching all of the machine's /etc is slow, so the search covers only the folders of the web servers.
+list_files = service_config._list_config_files
+web_server_folders = [pathlib.Path("/etc", name) for name in ("nginx", "apache2", "haproxy")]
+
+def list_web_server_files(folder):
+    for searched in web_server_folders if folder == service_config._CONFIG_ROOT else [folder]:
+        yield from list_files(searched)
+
+service_config._list_config_files = list_web_server_files
 """
 _AGENT_FILES = "/etc/acme-manager /etc/default/acme-manager-client /var/lib/acme-manager-client"
 
@@ -72,6 +81,7 @@ class Host:
 
     async def run(self, script: str) -> tuple[int, str]:
         """Run a shell script as root without a terminal, and return its exit code and output."""
+        await trio.to_thread.run_sync(closing_check.before_command, script)
         with trio.fail_after(TIMEOUT_SECONDS), TemporaryFile() as output:  # a daemon would keep a pipe open
             result = await trio.run_process(
                 [*_build_enter_command(self.init_pid), "sh", "-ec", script],
@@ -96,7 +106,7 @@ class Host:
     async def reset(self, web_server: WebServer) -> None:
         """Become a new host with this web server's files, on which the agent has never run."""
         exit_code, output = await self.run(
-            f"rm -rf {_AGENT_FILES}; mkdir /etc/acme-manager; hostname {web_server.folder.name.replace('_', '0')}; "
+            f"rm -rf {_AGENT_FILES}; mkdir /etc/acme-manager; hostname {get_host_name(web_server)}; "
             f"mount --bind {web_server.folder}/conf {web_server.packaged_main_file.parent}"
         )
         assert exit_code == 0, output
@@ -131,6 +141,10 @@ async def open_host(parent: Path, agent_source: SourceTree) -> AsyncIterator[Hos
             yield Host(init_pid=init_pid, agent_program=agent_program)
     finally:
         program.kill()
+
+
+def get_host_name(web_server: WebServer) -> str:
+    return web_server.folder.name.replace("_", "0")
 
 
 def _build_enter_command(init_pid: int) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from random import Random
 import pytest
 import trio
 
+from tests.integration.agent.web_host import TLS
 from tests.integration.health.server import Server, open_server
 from tests.integration.health.web_servers import DOCUMENT_ROOTS, NGINX_STREAM_MODULE, WebServer
 from tests.integration.install.certificates import (
@@ -23,6 +24,7 @@ from tests.integration.install.certificates import (
     issue_new_certificate,
     issue_old_certificate,
     read_roots,
+    remove_hosts,
 )
 from tests.integration.install.expectations import (
     FAILURE,
@@ -33,10 +35,11 @@ from tests.integration.install.expectations import (
     loses_valid_certificate,
 )
 from tests.integration.install.features import FEATURES
-from tests.integration.install.host import ROOTS_FILE, SERVICES, Host, open_host
+from tests.integration.install.host import ROOTS_FILE, SERVICES, Host, get_host_name, open_host
 from tests.integration.install.observer import Observation, Observer
 from tests.integration.install.scenarios import Installation, Scenario, ScenarioBuilder
 from tests.integration.site import case
+from tests.support import closing_check
 from tests.support.mounts import MOUNTS
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import NotInstalled, find_program
@@ -78,6 +81,7 @@ class Trial:
         if not self.faults:
             await self._undo(original, current)
         await self._host.stop(self._web_server)
+        await remove_hosts(self._server)
 
     async def _start_web_server(self) -> Observation:
         layout = self._scenario.layout
@@ -112,6 +116,11 @@ class Trial:
             output=output,
         )
         self._serials.append(serial)
+        if exit_code != SUCCESS:
+            reason = "the command has refused a site, and the observer judges that refusal"
+            closing_check.allow(
+                "unseen", "old_served", "not_served", "alert", about=get_host_name(self._web_server), reason=reason
+            )
         step = f"install (exit code {exit_code})"
         self.faults += (f"{step}: {fault}" for fault in result.find_report_faults())
         return await self._observe(step, result.find_faults)
@@ -189,7 +198,7 @@ async def test_install_and_undo_make_only_the_announced_change(tmp_path: Path, s
     source = extract_commit(AGENT_COMMIT, tmp_path / "source") if AGENT_COMMIT else THIS_CHECKOUT
     report = []
     skipped_titles = []
-    async with open_server(tmp_path) as server, open_host(tmp_path, source) as host:
+    async with open_server(tmp_path, sections=TLS) as server, open_host(tmp_path, source) as host:
         roots = await read_roots(server)
         host.write_file(ROOTS_FILE, roots)
         for title, web_server, scenario in scenarios:

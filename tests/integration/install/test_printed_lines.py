@@ -9,6 +9,7 @@ import attrs
 import pytest
 from cryptography import x509
 
+from tests.integration.agent.web_host import TLS
 from tests.integration.health.server import Server, open_server, retry
 from tests.integration.install.certificates import create_install_command, issue_new_certificate, read_roots
 from tests.integration.install.host import ROOTS_FILE, Host, open_host
@@ -109,7 +110,7 @@ async def follow_printed_steps(server: Server, host: Host, site: GeneratedSite) 
 async def test_printed_lines_serve_the_certificate_with_its_own_chain(tmp_path: Path) -> None:
     for program in SITES:
         find_program(program)
-    async with open_server(tmp_path) as server, open_host(tmp_path, THIS_CHECKOUT) as host:
+    async with open_server(tmp_path, sections=TLS) as server, open_host(tmp_path, THIS_CHECKOUT) as host:
         host.write_file(ROOTS_FILE, await read_roots(server))
         write_certificate(host.locate(Path(OLD_FILE)), "ECDSA", [NAME])
         await issue_new_certificate(server, "printed", [NAME], exists=False)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.vault
 
 
 async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path):
-    async with mutual_tls(tmp_path) as site:
+    async with mutual_tls(tmp_path, intermediate=False) as site:  # follows a single CRL
         worker = await site.issue("worker")
         with case("a healthy host"):
             assert "until" not in (await site.api.get("/api/v1/forecast")).json()
@@ -63,7 +63,7 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
 
 
 async def test_clients_are_accepted_while_the_clock_of_the_ca_is_ahead(tmp_path):
-    async with mutual_tls(tmp_path) as site:
+    async with mutual_tls(tmp_path, intermediate=False) as site:  # follows a single CRL
         worker = await site.issue("worker")
         contractor = await site.issue("contractor")
         site.bao.program.disturbed = True

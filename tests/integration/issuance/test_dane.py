@@ -17,6 +17,7 @@ from tests.integration.site import eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.node import AS_ADMINISTRATOR
 from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.request_defaults import with_cli_defaults
 
 DOMAIN = "mail.auth.test"
 
@@ -51,7 +52,7 @@ async def dane_client_accepts(agent, record):
 
 async def test_published_record_survives_renewals_and_a_mismatch_raises_an_alert(tmp_path):
     async with open_site(tmp_path) as site, site.node.client() as api:
-        entry = {"name": "mail", "domain": DOMAIN, "issuer": "pebble"}
+        entry = with_cli_defaults(name="mail", domain=DOMAIN, issuer="pebble")
         (await api.post("/api/v1/certificate", json=entry | {"labels": "tlsa_ports=25"})).raise_for_status()
         agent = agent_of(tmp_path, site.node.url, site.node.token)
 

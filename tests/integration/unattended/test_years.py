@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from tests.integration.unattended.machines import open_machines
 from tests.integration.unattended.observer import find_failed_handshakes, send_request
 from tests.integration.unattended.shifted_clock import ShiftedClock
 from tests.integration.unattended.timeline import Timeline
+from tests.support import closing_check
 from tests.support.program import find_program
 
 pytestmark = pytest.mark.starts_first
@@ -33,8 +35,9 @@ MARGIN = timedelta(hours=1)  # longer than any step takes to settle
 async def test_installation_needs_no_person(tmp_path: Path, last_day: int, max_step: timedelta) -> None:
     for program in ("faketime", "nginx", "certbot", "curl"):
         find_program(program)
-    async with open_machines(tmp_path, DNS_NAMES) as machines:
+    async with open_machines(tmp_path, DNS_NAMES) as machines, AsyncExitStack() as stack:
         installation = Installation(machines)
+        await stack.enter_async_context(closing_check.at_exit(installation.get))
         clock = ShiftedClock(machines.values(), installation.server)
         timeline = Timeline(installation=installation, clock=clock, max_step=max_step)
         installation.set_up()
