@@ -32,10 +32,10 @@ from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli import setup_host
 from acme_manager.agent import run
 from acme_manager.agent.commands import subcommands
-from acme_manager.agent.verification import listeners, service_config
-from tests.support.fork_server import NO_SERVICE_CONFIGS
+from acme_manager.agent.verification import listeners
+from tests.support.fork_server import hide_machine_from_agent
 
-service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+hide_machine_from_agent()
 read_all = listeners._read_listening_sockets
 listeners._read_listening_sockets = lambda process: (row for row in read_all(process) if row[1][0] == {ADDRESS!r})
 """
