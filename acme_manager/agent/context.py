@@ -24,6 +24,7 @@ class RunContext(msgspec.Struct, frozen=True):
     metrics: AgentMetrics
     clock: Clock
     forced: bool = False
+    unforced_services: frozenset[str] = frozenset()  # the keys of the services whose hooks keep their backoff anyway
 
     @property
     def common(self) -> CommonSection:

@@ -96,6 +96,7 @@ class AgentService:
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
     systemd: SystemdNotifier = attrs.field(factory=SystemdNotifier)
     _next_run_forced: bool = False
+    _reload_requested: bool = False  # by a signal, which concerns all services, unlike an edit of the configuration
     _cleanup_due: bool = False
     _random: random.Random = attrs.field(factory=random.Random)
     _current_run_scope: trio.CancelScope | None = None
@@ -152,8 +153,12 @@ class AgentService:
         return Backoff(_FIRST_RETRY_DELAY_SECONDS, interval).get_delay(failures - 1) * self._random.uniform(0.5, 1)
 
     async def _run_and_log_errors(self, *, forced: bool, cleanup: bool, periodic: bool = False) -> AgentRunResult:
+        is_reload = self._reload_requested
+        self._reload_requested = False
         try:
-            result = await self.runner.plan_and_apply(forced=forced, cleanup=cleanup, periodic=periodic)
+            result = await self.runner.plan_and_apply(
+                forced=forced, forces_all_hooks=is_reload, cleanup=cleanup, periodic=periodic
+            )
         except ConfigInvalid as error:
             log_config_errors(_log, error)
             return AgentRunResult(problems=["invalid configuration"], exit_code=INVALID)
@@ -187,6 +192,7 @@ class AgentService:
                 )
                 self.systemd.notify_reloading()
                 self._config_digest = await compute_file_sha256(Path(self.runner.flags.config_path))
+                self._reload_requested = True
                 self.request_run(forced=True)  # each run reads the configuration
                 self.systemd.notify_reloaded()
                 continue

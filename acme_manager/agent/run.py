@@ -28,6 +28,7 @@ from acme_manager.agent.config.load import (
 )
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config.run_lock import lock_config_for_run
+from acme_manager.agent.config.services import ServiceChangeTracker
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.delivery import DestinationDeliveryPass
 from acme_manager.agent.destinations.program import file_changed_at
@@ -164,6 +165,7 @@ class AgentRunner:
     )
     trust_files: TrustFileUpdater = attrs.field(factory=TrustFileUpdater)
     redeliveries: RedeliveryTracker = attrs.field(factory=RedeliveryTracker)
+    service_changes: ServiceChangeTracker = attrs.field(factory=ServiceChangeTracker)
     delivery_scheduler: DeliveryPassScheduler = attrs.field(factory=DeliveryPassScheduler)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
@@ -229,6 +231,7 @@ class AgentRunner:
         self,
         *,
         forced: bool = False,
+        forces_all_hooks: bool = True,
         cleanup: bool = False,
         periodic: bool = False,
         request: DeploymentRequest | None = None,
@@ -236,6 +239,7 @@ class AgentRunner:
         """Perform a run. Raises ConfigInvalid, and changes nothing, if the configuration has never been usable.
 
         `forced` also retries certificates that were rolled back or are not served. `cleanup` also removes unused files.
+        Without `forces_all_hooks`, only the services whose settings have changed skip their backoff in a forced run.
         A `periodic` run that has nothing to do needs no new list from the server.
         """
         try:
@@ -251,7 +255,9 @@ class AgentRunner:
                         interval=self.flags.check_config_interval,
                     )
                     await prepared.context.state_file.apply_change(record_start)
-                return await self.apply_plan(prepared, request)
+                unchanged = self.service_changes.find_unchanged_services(prepared.loaded.config)
+                context = replace(prepared.context, unforced_services=frozenset() if forces_all_hooks else unchanged)
+                return await self.apply_plan(replace(prepared, context=context), request)
         except ConfigInvalid:
             self.metrics.config_error.set(1)
             raise

@@ -55,6 +55,22 @@ class LocalService:
         return has_consumers and not (self.export or self.hook or self.checks or self.settings.service)
 
 
+class ServiceChangeTracker:
+    """Remembers the services' settings from one run to the next."""
+
+    def __init__(self) -> None:
+        self._settings: dict[str, object] = {}
+
+    def find_unchanged_services(self, config: AgentConfig) -> frozenset[str]:
+        """Return the keys of the services whose own and common settings are the same as at the last call."""
+        previous = self._settings
+        self._settings = {}
+        for service in list_local_services(config):
+            own_settings = service.export or attrs.evolve(service.certificate, exports=(), destinations=())
+            self._settings[service.key] = own_settings, config.common
+        return frozenset(key for key, settings in self._settings.items() if previous.get(key) == settings)
+
+
 def list_local_services(config: AgentConfig) -> Sequence[LocalService]:
     """Return all services in the order of the configuration, each entry before its exports.
 

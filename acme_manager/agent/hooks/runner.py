@@ -80,13 +80,21 @@ class HookRunner:
     @property
     def due_deployments(self) -> LocalDeployments:
         """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
-        deployments = select_due_deployments(
-            self.context.state.deliveries, self.context.unix_now, forced=self.context.forced
-        )
         return {
             key: deployment
-            for key, deployment in deployments.items()
+            for key, deployment in self.select_deployments_past_backoff().items()
             if (self.common.cmd_enabled or not self._get_first_command_line(key)) and not self.is_result_pending(key)
+        }
+
+    def select_deployments_past_backoff(self) -> LocalDeployments:
+        """Return the incomplete deployments whose backoff has ended, or is ignored in this run."""
+        context = self.context
+        due = select_due_deployments(context.state.deliveries, context.unix_now)
+        candidates = select_due_deployments(context.state.deliveries, context.unix_now, forced=context.forced)
+        return {
+            key: deployment
+            for key, deployment in candidates.items()
+            if key in due or key not in context.unforced_services
         }
 
     def get_identity(self, key: str) -> str:

@@ -25,7 +25,6 @@ from acme_manager.agent.state.local_deployments import (
     LocalDeployments,
     build_due_deployment,
     is_export_key,
-    select_due_deployments,
     update_deployments_after_verification,
 )
 from acme_manager.agent.verification.probe import TlsProbeResult
@@ -76,7 +75,7 @@ class ServiceDeployer:
 
     async def verify_before_retries(self) -> None:
         """Verify the services if a hook is about to be repeated, because the last attempt may have worked meanwhile."""
-        due = select_due_deployments(self._deployments, self._context.unix_now, forced=self._context.forced)
+        due = self._hooks.select_deployments_past_backoff()
         if any(self._deployments[key].depends_on_verification and self._hooks.has_command(key) for key in due):
             for key, service in self._hooks.services.items():
                 if service.export and self._hooks.has_hooks_left(key):

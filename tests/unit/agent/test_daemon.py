@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import attrs
 import pytest
@@ -99,6 +99,24 @@ async def test_reload_forces_a_retry_once_a_server_responds(
     await agent.handle_signals(signals(signal.SIGHUP))
     await agent.run_until_stopped()
     assert runs == [True, False, False, False, True, False]
+
+
+async def test_edit_ends_the_backoff_of_one_service_and_a_signal_that_of_all(host: Host, monkeypatch) -> None:
+    run_command = AsyncMock(return_value="'docker' exited with code 1")
+    monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)
+    agent = agent_of(host)
+
+    async def list_restarts(container: str) -> list[str]:
+        export = {"folder": f"{host.folder}/export", "post_cmd_run": f"docker restart {container}"}
+        host.configure({**WWW, "post_cmd_run": "docker restart web", "exports": [export]}, cmd_enabled=True)
+        run_command.reset_mock()
+        await agent._run_and_log_errors(forced=True, cleanup=False)
+        return [call.args[0].arguments[-1] for call in run_command.call_args_list]
+
+    assert await list_restarts("typo") == ["web", "typo"]
+    assert await list_restarts("mail") == ["mail"]
+    await agent.handle_signals(signals(signal.SIGHUP))
+    assert await list_restarts("mail") == ["web", "mail"]
 
 
 async def test_run_failures_are_reported_until_a_run_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
