@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -14,7 +15,16 @@ from cryptography import x509
 
 from tests.integration.agent import remote_targets
 from tests.integration.agent.remote_targets import PASSWORD, WRONG_PASSWORD, RemoteTarget, write_file
-from tests.integration.agent.web_host import CLIENT, IMPORTS, TLS, Administrator, WebHost
+from tests.integration.agent.web_host import (
+    CLIENT,
+    IMPORTS,
+    PLAIN,
+    TLS,
+    Administrator,
+    WebHost,
+    served_certificate,
+    web_host,
+)
 from tests.integration.site import Site, case, leaf, open_site
 from tests.support.node import API_KEY, AS_ADMINISTRATOR
 from tests.support.preloaded_script import preloaded
@@ -207,3 +217,74 @@ async def check_login_without_preview(network: Network, host: WebHost, nas: Remo
         wrong_flags |= nas.get_repeat_flags()
         assert "were not saved" in await install(host, await network.print_command(nas), wrong_flags, 1)
     assert not any(WRONG_PASSWORD.encode() in content for content in read_files(host).values())
+
+
+async def run_service(host: WebHost, arguments: str, exit_code: int = 0) -> str:
+    return await install(host, f"acme-manager-client service {arguments} -root={host.folder}", {}, exit_code)
+
+
+async def install_second_certificate(network: Network, host: WebHost) -> x509.Certificate:
+    response = await network.api.post("/api/v1/certificate", json=with_cli_defaults(**CERTIFICATE, name="second"))
+    line = await network.admin.line("alice/second", target="files")
+    await install(host, line, {"folder": f"{host.folder}/spare"})
+    return leaf(response.json())
+
+
+def read_served_certificate() -> x509.Certificate:
+    return x509.load_der_x509_certificate(served_certificate(CERTIFICATE["domain"]))
+
+
+async def test_web_server_and_destinations_are_changed_and_removed(tmp_path: Path) -> None:
+    async with open_network(tmp_path) as network, sshd(tmp_path) as login, web_host(tmp_path) as host:
+        with remote_targets.open_acmesh_device(tmp_path) as nas, remote_targets.open_ssh_host(tmp_path, login) as ssh:
+            await install(host, await network.admin.line(KEY), {})
+            await install(host, await network.print_command(nas), {**nas.flags, "name": "nas"})
+            await install(host, await network.print_command(ssh), {**ssh.flags, "name": "ssh"})
+            second = await install_second_certificate(network, host)
+            config_file = trio.Path(host.folder, "etc/acme-manager/client-config.yml")
+            config = await config_file.read_text()
+
+            with case("a second install command for the same place keeps the login, the command and the check"):
+                place = {name: ssh.flags[name] for name in ("address", "port", "user", "certificate-path", "key-path")}
+                await install(host, await network.print_command(ssh), place)
+                assert await config_file.read_text() == config
+
+            with case("a new password is tested, and the device is recognized by the delivered key"):
+                await run_service(host, f"change nas -yes -password-file={nas.wrong_login['password-file']}", 1)
+                assert await config_file.read_text() == config
+                await run_service(host, f"change nas -yes -password-file={nas.flags['password-file']}")
+
+            with case("a new check needs no delivery"):
+                delivered_file = trio.Path(ssh.flags["key-path"])
+                await delivered_file.unlink()
+                await run_service(
+                    host, f"change ssh -yes -check={ssh.flags['check'].replace('127.0.0.1', 'localhost')}"
+                )
+                assert not await delivered_file.exists()
+
+            with case("a device switches to another certificate, and back with an undo"):
+                await run_service(host, "change nas -yes -certificate=second")
+                assert x509.load_pem_x509_certificate(nas.read_certificate().encode()) == second
+                await run_setup(host, "-undo")
+                await host.run_agent()
+                assert await network.is_current(nas)
+
+            with case("the web server switches, and the printed step leaves the destinations working"):
+                output = await run_service(host, "change nginx -yes -certificate=second")
+                [step] = re.findall("`sudo acme-manager-client service (.+?)`", output)
+                await run_service(host, f"{step} -yes")
+                await network.renew_with_new_key()
+                assert await host.run_agent() == 0
+                assert [await network.is_current(target) for target in (nas, ssh)] == [True, True]
+                assert read_served_certificate() == second
+
+            with case("the web server goes back to its state before the first setup"):
+                await run_service(host, "remove nginx -yes")
+                assert host.site.read_text() == PLAIN
+                assert await host.run_agent() == 0
+                await run_setup(host, "-undo")
+                assert read_served_certificate() == second
+
+            await run_service(host, "remove nas -yes")
+            await run_setup(host, "-undo -all")
+            assert (read_files(host, "etc/**/*"), host.site.read_text()) == ({}, PLAIN)
