@@ -103,7 +103,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     return HostServices(
         reports=reports,
         changes=changes,
-        identify_versions=partial(identify_reported_versions, core.orders.store),
+        identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,
         token_binder=core.host_token_binder,
         access=inspector,

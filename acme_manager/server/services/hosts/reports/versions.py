@@ -22,17 +22,20 @@ from acme_manager.domain.certificates.version import VersionIdentity, is_same_ve
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.hosts.reports.record import HostReport, check_report_size
+from acme_manager.server.services.state.state import ClusterState
 
 _MAX_CONCURRENT_READS = 8
 
 
-async def identify_reported_versions(store: CertificateStore, owner: str, report: AgentHostReport) -> AgentHostReport:
+async def identify_reported_versions(
+    state: ClusterState, store: CertificateStore, owner: str, report: AgentHostReport
+) -> AgentHostReport:
     """Return the report as a current agent would send it, as far as the stored certificates are readable."""
     ids_by_key: dict[str, CertificateId] = {}
     for installed in report.certificates:
         if installed.serial or not installed.fingerprint:
             continue
-        certificate = store.state.certificates.get(installed.build_certificate_key(owner))
+        certificate = state.certificates.get(installed.build_certificate_key(owner))
         if certificate is not None and not is_same_version(installed.fingerprint, certificate):
             ids_by_key[certificate.key] = certificate.id
     if not ids_by_key:
