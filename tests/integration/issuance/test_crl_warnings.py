@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import httpx
 import pytest
@@ -35,8 +35,14 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
 
         with case("the agent stops after it has installed a CRL that lasts two seconds"):
             await site.bao.api("POST", "pki/config/crl", {"expiry": "2s", "auto_rebuild": False})
-            await site.revoke(await site.issue("contractor"))
-            await site.agent.once()
+
+            async def installs_short_crl():  # on a busy machine, a CRL can expire before the agent has fetched it
+                await site.revoke(await site.issue("contractor"))
+                await site.agent.once()
+                [installed] = site.installed_crls()
+                return installed.next_update_utc < SystemClock().now() + timedelta(minutes=1)
+
+            await eventually(installs_short_crl)
             [crl] = site.installed_crls()
 
             async def has_expired():
