@@ -134,7 +134,8 @@ async def check_new_and_enrolled_host(network: Network, host: WebHost, target: R
         before = read_files(host)
         assert "the test of" in await install(host, line, {**target.flags, **target.wrong_login}, 1)
         assert read_files(host) == before
-    await install(host, line, target.flags)
+    output = await install(host, line, target.flags)
+    assert ("Renewals keep the ARN: arn:" in output) == (target.flags["target"] == "aws-acm")
     assert await network.is_current(target)
     await install(host, await network.print_command(target), {**target.flags, **target.get_repeat_flags()})
     assert len(list_destinations(host)) == 1
@@ -203,7 +204,9 @@ async def check_login_without_preview(network: Network, host: WebHost, nas: Remo
     variables = await trio.Path(nas.flags["variables"]).read_text()
     other_pin = {"fingerprint": "", "variables": write_file(network.folder, f"{variables}TLS_PINNED_KEY=sha256//x")}
     assert "key has changed" in await install(host, await network.print_command(nas), {**nas.flags, **other_pin}, 1)
-    assert "were not saved" in await install(host, await network.print_command(nas), wrong_flags, 1)
+    output = await install(host, await network.print_command(nas), wrong_flags, 1)
+    assert "can restart DSM's web services" in output
+    assert "were not saved" in output
     assert (list_destinations(host), await is_on_server()) == ([], False)
     retry = f"-retry -password-file={nas.flags['password-file']}"
     await run_setup(host, f"{retry} -check=none", exit_code=3)

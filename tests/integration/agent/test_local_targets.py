@@ -14,6 +14,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+import yaml
 
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
@@ -176,4 +177,12 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
                 set_up_unconfigured_service(host, target)
         host.renew_and_expect_handshakes(*(endpoint for case in CASES.values() for endpoint in case.endpoints))
         wait_for_shell_condition(machine, "acme-manager-client status")
+        (entry,) = yaml.safe_load(machine.run("cat /etc/acme-manager/client-config.yml"))["certificate"]
+        hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
+        restart_hooks = [hooks["app"], hooks["shop"]]
         machine.run(f"acme-manager-client setup -undo -all -yes; [ ! -e {DROP_INS}/exports.conf ]")
+
+        machine.run("systemctl stop shop container-app")
+        for hook in restart_hooks:
+            machine.run(hook)
+        machine.run("! systemctl is-active shop container-app")
