@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping
 from functools import partial
 
@@ -23,8 +22,14 @@ from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMet
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, restart_running_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry, HostEnrollment
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, ServiceOrDestination, find_service, get_service_key
-from acme_manager.agent.setup.targets.dialogue import TargetDialogue, describe_setting
+from acme_manager.agent.setup.service_lookup import (
+    ServiceOrDestination,
+    describe_next_verification,
+    find_service,
+    get_service_key,
+)
+from acme_manager.agent.setup.service_permissions import read_service_permissions
+from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK, TargetDialogue, describe_setting
 from acme_manager.agent.setup.targets.local_existing import derive_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.targets.remote.existing import derive_remote_target, list_delivered_entries
@@ -76,6 +81,7 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
 
 def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
     places = request.host.places
+    changes = [line for line in plan.summary if line.startswith(CHANGE_MARK)]
     record = HostSetupMetadata(
         name=request.enrollment.names[0],
         web_server="",
@@ -83,6 +89,9 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
         edited=(),
         uses=(),
         was_enabled=is_agent_service_enabled(places),
+        permissions=read_service_permissions(places.load_config(pull_only=True)),
+        description="\n".join([f"the change of {name}", *changes]),
+        changed_service=request.existing_key if request.target.group is TargetGroup.LOCAL else "",
     )
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         result = apply_target_plan(plan, places, interruption)
@@ -92,8 +101,7 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
     print(*result.notes, f"\nThe settings of {name} are saved.", *result.lines, sep="\n")
     if result.is_complete:
         return 0
-    command = f"{SERVICE_COMMAND} change {shlex.quote(plan.key)} -yes"
-    print(f"To verify again, run `{command}`. To correct an answer, add its flag.")
+    print(describe_next_verification(plan.key))
     return EXIT_NOT_SERVED
 
 

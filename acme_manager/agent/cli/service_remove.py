@@ -78,6 +78,7 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         edited=[str(edit.path) for edit in web_server_undo.edits],
         uses=(),
         was_enabled=is_agent_service_enabled(places),
+        description=f"the removal of {name}",
     )
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         notes = web_server_undo.apply(interruption, force=flags.force, disables_modules=False)

@@ -24,6 +24,7 @@ from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMet
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
 from acme_manager.agent.setup.enroller import UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry
+from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -96,6 +97,7 @@ def _build_undo_record(plan: InstallPlan, places: AgentInstallation) -> HostSetu
         edited=[str(path) for path in plan.web_server_files],
         uses=plan.certificate_files,
         was_enabled=is_agent_service_enabled(places),
+        permissions=read_service_permissions(places.load_config(pull_only=True)),
     )
 
 

@@ -13,8 +13,10 @@ import trio
 
 from acme_manager.agent.cli.setup_dialogue import print_lines
 from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED
 from acme_manager.agent.cli.web_server_undo import plan_web_server_undo
 from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.setup.agent_files import (
     AGENT_SERVICE,
     AgentInstallation,
@@ -22,6 +24,11 @@ from acme_manager.agent.setup.agent_files import (
     compute_reverted_agent_files,
     list_undoable_setups,
 )
+from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.service_lookup import describe_next_verification
+from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
+from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
+from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.remote.moves import follow_moved_destinations
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import (
@@ -53,8 +60,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
     keeps_config = places.config.exists() and not deletes_config
     uninstalls = not earlier_setups and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
-    names = ", ".join(dict.fromkeys(setup.metadata.name for setup in selected_setups))
-    _print_undo_plan(names, agent_files or {}, uninstalls=uninstalls)
+    _print_undo_plan(selected_setups, agent_files or {}, uninstalls=uninstalls)
     print_lines(web_server_undo.summary)
     if flags.dry_run:
         print("Nothing was changed.")
@@ -65,16 +71,62 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     previous_config = _load_valid_config(places)
     with defer_interruption() as interruption:
         notes = web_server_undo.apply(interruption, force=flags.force, disables_modules=True)
-        _revert_agent(places, agent_files or {}, was_enabled=selected_setups[-1].metadata.was_enabled)
-        places.unfinished_setup.unlink(missing_ok=True)
+        _revert_agent(places, agent_files or {}, selected_setups)
+        config = _load_valid_config(places)
+        undoes_install = not all(setup.metadata.description for setup in selected_setups)
+        if undoes_install or _has_unfinished_service_changed(places, previous_config, config):
+            places.unfinished_setup.unlink(missing_ok=True)
         for setup in selected_setups:
             setup.delete_undo_record()
     print_lines(notes)
-    _print_removed_targets(previous_config, _load_valid_config(places))
+    _print_removed_targets(previous_config, config)
     _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
     if uninstalls:
         _uninstall_agent_package(places)
-    return 0
+    if config is None or agent_files is None:
+        return 0
+    return _verify_restored_services(places, config, selected_setups)
+
+
+def _has_unfinished_service_changed(
+    places: AgentInstallation, before: AgentConfig | None, after: AgentConfig | None
+) -> bool:
+    """Return True if the service of the unfinished setup is gone, or has another certificate."""
+    if before is None or after is None:
+        return True
+    changed = _list_service_certificates(before) - _list_service_certificates(after)
+    return any(UnfinishedSetup.find_for_service(places, key) for key, _ in changed)
+
+
+def _list_service_certificates(config: AgentConfig) -> set[tuple[str, str]]:
+    """Return the key of each service and destination, with the identity of its certificate."""
+    destinations = {
+        (name, entry.identity) for name in config.destinations for entry in list_delivered_entries(config, name)
+    }
+    return destinations | {(service.key, service.identity) for service in list_local_services(config)}
+
+
+def _verify_restored_services(
+    places: AgentInstallation, config: AgentConfig, setups: Sequence[UndoableHostSetup]
+) -> int:
+    """Deploy and verify each local service whose change was undone, and return the exit code."""
+    keys = {setup.metadata.changed_service for setup in setups}
+    exit_code = 0
+    for service in list_local_services(config):
+        if service.key in keys:
+            print(f"\nVerifying {service.name} with its previous settings:", flush=True)
+            result = deploy_and_verify(
+                HostEnroller.for_enrolled_host(places),
+                service.key,
+                service.settings,
+                START_WAIT_SECONDS,
+                force_hook=False,
+            )
+            print_lines(result.lines)
+            if not result.is_complete:
+                print(describe_next_verification(service.key))
+                exit_code = EXIT_NOT_SERVED
+    return exit_code
 
 
 def _require_earlier_certificates(edits: Sequence[ConfigFileEdit], earlier_setups: Sequence[UndoableHostSetup]) -> None:
@@ -89,7 +141,9 @@ def _require_earlier_certificates(edits: Sequence[ConfigFileEdit], earlier_setup
                 )
 
 
-def _revert_agent(places: AgentInstallation, files: Mapping[Path, str | None], *, was_enabled: bool) -> None:
+def _revert_agent(
+    places: AgentInstallation, files: Mapping[Path, str | None], setups: Sequence[UndoableHostSetup]
+) -> None:
     before = _load_valid_config(places)
     for path, text in files.items():
         if text is None:
@@ -98,21 +152,35 @@ def _revert_agent(places: AgentInstallation, files: Mapping[Path, str | None], *
             write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
     after = _load_valid_config(places)
     if before and after:
+        permissions: ServicePermissions = {}
+        for setup in setups:  # the oldest record wins
+            permissions.update(setup.metadata.permissions)
+        for notice in restore_service_permissions(before, after, permissions):
+            print(notice)
         trio.run(follow_moved_destinations, before, after)
     if places.has_systemd_service:  # restart with the restored files, or stop if there are none
         if any(path.parent.name == f"{AGENT_SERVICE}.service.d" for path in files):
             run_host_command(["systemctl", "daemon-reload"])
-        if not places.config.exists() and not was_enabled:
+        if not places.config.exists() and not setups[-1].metadata.was_enabled:
             run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
 
 
-def _print_undo_plan(certificate_names: str, agent_files: Mapping[Path, str | None], *, uninstalls: bool) -> None:
-    print(f"\nThis undoes what the setup changed for {certificate_names}. Your own later edits to the files are kept.")
+def _print_undo_plan(
+    setups: Sequence[UndoableHostSetup], agent_files: Mapping[Path, str | None], *, uninstalls: bool
+) -> None:
+    print()
+    for description in dict.fromkeys(map(_describe_setup, setups)):
+        print(f"This undoes {description}")
+    print("Your own later edits to the files are kept.")
     for path, text in agent_files.items():
         print(f"{'Delete' if text is None else 'Restore'} {path}")
     if uninstalls:
         print(f"Uninstall the package {AGENT_SERVICE}")
+
+
+def _describe_setup(setup: UndoableHostSetup) -> str:
+    return setup.metadata.description or f"the setup for {setup.metadata.name}"
 
 
 def _load_valid_config(places: AgentInstallation) -> AgentConfig | None:
@@ -144,7 +212,7 @@ def describe_abandoned_destination(name: str) -> str:
     """Return the notice for a removed destination."""
     return (
         f"The destination {name} keeps its certificate, but gets no renewals. The server lists the destination "
-        "until you click 'Remove from list' on the Hosts page."
+        f"until you run `acme-manager host remove {name}`, or click 'Remove from list' on the Hosts page."
     )
 
 
@@ -163,7 +231,9 @@ def _print_undo_summary(
             f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
             f"{places.get_certificate_dir()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
-    if earlier_setups:
+    if earlier_setups and earlier_setups[0].metadata.description:
+        print(f"Running this command again would undo {earlier_setups[0].metadata.description}")
+    elif earlier_setups:
         print(
             "Only the most recent setup was undone. This host is still set up for the certificate "
             f"{earlier_setups[0].metadata.name}. To undo that setup too, run this command again. "

@@ -114,6 +114,21 @@ def mark_export_as_loaded(export: CertificateExport) -> None:
         _write_record(folder, replace(_read_record(folder), needs_reload=False))
 
 
+def read_export_permissions(export: CertificateExport) -> dict[str, FilePermissions]:
+    """Return the permissions of the existing files, by name. Raises InstallRefused and OSError."""
+    with _open_folder(export.folder, create=False) as folder:
+        by_name = {name: _read_inheritable_permissions(folder, name) for name in list_export_file_names(export)}
+    return {name: permissions for name, permissions in by_name.items() if permissions}
+
+
+def restore_export_permissions(export: CertificateExport, permissions: Mapping[str, FilePermissions]) -> None:
+    """Give the files earlier permissions, and request a reload. Raises InstallRefused and OSError."""
+    with _open_folder(export.folder, create=False) as folder:
+        _write_record(folder, replace(_read_record(folder), ownership=(-1, -1), needs_reload=True))
+        contents = {name: _read_file(folder, name) for name in permissions if _stat_file(folder, name)}
+        _replace_files(folder, contents, permissions, (-1, -1))
+
+
 def _warn_about_access_lost_at_renewal(folder: int, export: CertificateExport, ids: tuple[int, int]) -> None:
     """Log the manual changes to key files that the next renewal reverts. `status` shows a run's warnings."""
     uid, gid = ids

@@ -20,6 +20,7 @@ import yaml
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
+from acme_manager.agent.setup.service_permissions import ServicePermissions
 from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
 from acme_manager.common.config import dotenv
@@ -357,6 +358,9 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     uses: Sequence[str]
     was_enabled: bool  # whether the agent's service was enabled before the setup
     modules: Sequence[str] = ()
+    permissions: ServicePermissions = {}  # before the setup
+    description: str = ""  # of a `service change` or `service remove`, without secrets
+    changed_service: str = ""  # the key that a local service had before `service change`
 
 
 class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ from acme_manager.agent.setup.new_host import (
     refresh_enrollment,
     submit_enrollment_token,
 )
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.cli.goflags import parse_flags_or_exit
@@ -52,7 +53,10 @@ class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
         try:
             return msgspec.json.decode(places.unfinished_setup.read_bytes(), type=cls)
         except (FileNotFoundError, msgspec.DecodeError):
-            raise Conflict("this host has no unfinished setup to retry: run a new install command") from None
+            raise Conflict(
+                "this host has no unfinished setup to retry. To verify or correct an existing service, run "
+                f"`{SERVICE_COMMAND} change NAME`. To add a service, run a new install command"
+            ) from None
 
     @classmethod
     def find_for_service(cls, places: AgentInstallation, key: str) -> UnfinishedSetup | None:

@@ -46,6 +46,12 @@ def get_service_key(service: ServiceOrDestination) -> str:
     return service.key if isinstance(service, LocalService) else service.name
 
 
+def describe_next_verification(key: str) -> str:
+    """Return the advice for a service or destination that has failed its verification."""
+    command = f"{SERVICE_COMMAND} change {shlex.quote(key)} -yes"
+    return f"To verify again, run `{command}`. To correct an answer, add its flag."
+
+
 def describe_unused_certificates(before: AgentConfig, after: AgentConfig) -> Iterator[str]:
     """Yield advice for each certificate that has lost its last export or destination, and has no service of its own."""
     sources = {service.identity for service in list_local_services(before) if service.is_source_only}

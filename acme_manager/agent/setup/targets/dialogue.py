@@ -17,6 +17,8 @@ from acme_manager.domain.targets.model import Question, Target, TargetGroup, fil
 
 NO_ANSWER = "none"
 """Declines the default of an optional question."""
+CHANGE_MARK = "  * "
+"""Starts a plan's line for a setting that changes."""
 
 
 def list_setup_targets() -> Sequence[Target]:
@@ -138,7 +140,7 @@ def describe_setting(name: str, old: str, new: str, *, is_secret: bool = False) 
     """Return a plan's line with the old and the new value of a setting."""
     old_text = "(not shown)" if is_secret and old else old or NO_ANSWER
     new_text = "(new value, not shown)" if is_secret and new else new or NO_ANSWER
-    return f"    {name}: {old_text}" if old == new else f"  * {name}: {old_text} -> {new_text}"
+    return f"    {name}: {old_text}" if old == new else f"{CHANGE_MARK}{name}: {old_text} -> {new_text}"
 
 
 def _format_prompt(question: Question, default: str = "") -> str:

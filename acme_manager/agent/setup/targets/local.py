@@ -25,8 +25,10 @@ from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in
 from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets.dialogue import describe_setting
-from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION
+from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
+from acme_manager.agent.setup.targets.local_owners import read_key_owner
 from acme_manager.agent.setup.targets.local_questions import CONTAINER_ENGINES, ask_for_service
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -36,7 +38,7 @@ from acme_manager.common.errors import Conflict
 from acme_manager.domain.targets.model import fill_template
 from acme_manager.domain.targets.restart_hooks import correct_outdated_hook
 
-_START_WAIT_SECONDS = 60.0  # for a service that is configured, but starts slowly
+START_WAIT_SECONDS = 60.0  # for a service that is configured, but starts slowly
 _ANSWERED_SETTINGS = ("service", "format_password", "owner", "group", "post_cmd_run", "check")
 
 
@@ -71,24 +73,16 @@ class LocalTargetPlan:
             allow_writing(self.drop_in, Path(self.key))
         interruption.check()
         self._save_settings()
-        runner = self.request.host.create_agent_runner()
-        run = trio.run(partial(runner.deploy_service, self.key, self.wait_seconds, force_hook=self._tests_hook))
-        outcome = run.services[self.key]
-        is_complete = not outcome.error and all(check.ok and not check.lacks_chain for check in outcome.checks.values())
-        lines = [f"  Its files are in {self.key}."] if isinstance(self.settings, CertificateExport) else []
-        if outcome.error:
-            lines.append(f"  The deployment failed: {outcome.error}")
-        elif self.settings.check:
-            lines += starmap(_describe_probe, outcome.checks.items())
-        else:
-            lines.append("  No service was verified, because -check has no address.")
-        if not is_complete:
-            lines.append("Configure the service to use these files, and start the service, or check the service's log.")
-        elif run.problems:
-            lines += ["\nThe agent also reported these problems on this host:", *run.problems]
-        if self.existing and self.existing.key != self.key:  # a handshake can't tell the two folders apart
-            lines.append(f"The files in {self.existing.key} are no longer renewed: point the service to {self.key}.")
-        return TargetResult(lines=lines, is_complete=is_complete)
+        result = deploy_and_verify(
+            self.request.host, self.key, self.settings, self.wait_seconds, force_hook=self._tests_hook
+        )
+        if self.existing is None or self.existing.key == self.key:
+            return result
+        warning = (
+            f"\nThe move is not verified, because a handshake can't tell which folder the service reads. The files in "
+            f"{self.existing.key} are no longer renewed: point the service to {self.key}, and reload the service."
+        )
+        return attrs.evolve(result, lines=[*result.lines, warning])
 
     def render_config(self) -> str:
         """Return the agent's configuration with the new settings. Raises Conflict."""
@@ -121,12 +115,17 @@ class LocalTargetPlan:
             yield f"The service {self.existing.name} will have these settings (* marks a change):"
             yield describe_setting("certificate", self.existing.identity, self.request.entry.identity)
             yield from self.request.dialogue.describe_answers()
+            previous = self.existing.settings
+            if previous.owner and not self.settings.owner:
+                yield "The existing files keep their owner. To take that user's access away, pass -owner=root."
+            if self.existing.export and previous.group and not self.settings.group:
+                yield f"The group {previous.group} loses its access to the key."
 
     def _describe_deployment(self) -> Iterator[str]:
         settings = self.settings
         if isinstance(settings, CertificateExport):
-            owner = f"with the owner {settings.owner}" if settings.owner else "and keep their owner (at first, root)"
-            yield f"The agent will keep these files up to date, {owner}:"
+            owner = settings.owner or read_key_owner(settings).partition(":")[0] or "root"
+            yield f"The agent will keep these files up to date, with the owner {owner}:"
             for name in list_export_file_names(settings):
                 yield f"  {settings.folder / name}"
         if settings.post_cmd_run:
@@ -151,6 +150,28 @@ class LocalTargetPlan:
             yield indent(fill_template(step.text, values), "    ")
 
 
+def deploy_and_verify(
+    host: HostEnroller, key: str, settings: ServiceSettings, wait_seconds: float, *, force_hook: bool
+) -> TargetResult:
+    """Have the agent write a configured service's files, reload the service and verify the service."""
+    runner = host.create_agent_runner()
+    run = trio.run(partial(runner.deploy_service, key, wait_seconds, force_hook=force_hook))
+    outcome = run.services[key]
+    is_complete = not outcome.error and all(check.ok and not check.lacks_chain for check in outcome.checks.values())
+    lines = [f"  Its files are in {key}."] if isinstance(settings, CertificateExport) else []
+    if outcome.error:
+        lines.append(f"  The deployment failed: {outcome.error}")
+    elif settings.check:
+        lines += starmap(_describe_probe, outcome.checks.items())
+    else:
+        lines.append("  No service was verified, because -check has no address.")
+    if not is_complete:
+        lines.append("Configure the service to use these files, and start the service, or check the service's log.")
+    elif run.problems:
+        lines += ["\nThe agent also reported these problems on this host:", *run.problems]
+    return TargetResult(lines=lines, is_complete=is_complete)
+
+
 def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     """Ask the target's questions, and check the answers against this host. Raises AcmeManagerError and OSError."""
     places = request.host.places
@@ -164,8 +185,13 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
             f"the service {existing.name} has the certificate '{existing.identity}' in {existing.key}. To switch that "
             "service to this certificate, add -replace. For another service, choose another -folder"
         )
+    if existing and request.dialogue.has_changed("name"):
+        name = request.dialogue.answers["name"]
+        other_names = {get_short_name(other) for other in services if other != existing and not other.is_source_only}
+        if name in other_names or name in config.destinations:
+            raise Conflict(f"this host already has a service or destination '{name}': choose another -name")
     drop_in = None
-    wait_seconds = _START_WAIT_SECONDS
+    wait_seconds = START_WAIT_SECONDS
     if isinstance(settings, CertificateExport):
         _require_free_folder(settings, request, [service for service in services if service != existing])
         require_usable_export_folder(settings)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from acme_manager.agent.config.model import CertificateExport
+from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.setup.agent_service import read_unit_properties
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 
@@ -40,14 +43,22 @@ def find_container_user(engine: str, container: str) -> str:
     return ""
 
 
-def read_key_owner(key_file: Path) -> str:
-    """Return who can read a key, as UID or UID:GID; empty if only root can, or if the file is missing."""
+def read_key_owner(export: CertificateExport) -> str:
+    """Return who can read the key, as USER or USER:GROUP; empty if only root can, or if the file is missing."""
+    key_file = export.folder / list_export_file_names(export)[0]
     with suppress(OSError):
         status = key_file.stat()
+        user = _get_name_or_id(key_file.owner, status.st_uid)
         if status.st_gid and status.st_mode & stat.S_IRGRP:
-            return f"{status.st_uid}:{status.st_gid}"
-        return _omit_root(str(status.st_uid))
+            return f"{user}:{_get_name_or_id(key_file.group, status.st_gid)}"
+        return _omit_root(user)
     return ""
+
+
+def _get_name_or_id(look_up_name: Callable[[], str], account_id: int) -> str:
+    with suppress(KeyError):  # a container's user or group
+        return look_up_name()
+    return str(account_id)
 
 
 def _read_process_user(process_id: str) -> str:

@@ -19,7 +19,6 @@ from acme_manager.agent.config.model import (
     parse_service_name,
 )
 from acme_manager.agent.config.services import LocalService, ServiceSettings, derive_service_name
-from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
@@ -104,7 +103,7 @@ def _propose_owner(request: TargetRequest, existing: LocalService | None) -> str
     dialogue = request.dialogue
     answers = dialogue.answers
     if existing and existing.export:
-        key_owner = read_key_owner(existing.export.folder / list_export_file_names(existing.export)[0])
+        key_owner = read_key_owner(existing.export)
         if key_owner:
             return key_owner if dialogue.has_changed("folder") else ""
     if not (request.is_install or dialogue.has_changed("service", "container")):

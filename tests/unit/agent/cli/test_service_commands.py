@@ -15,9 +15,10 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.agent.cli import main, setup_host
+from acme_manager.agent.cli import main, setup_host, setup_undo
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
+from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets import local, local_owners
@@ -122,7 +123,8 @@ def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
     monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, earlier: earlier)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
-    monkeypatch.setattr(local, "_START_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(local, "START_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(setup_undo, "START_WAIT_SECONDS", 0.0)
     machine = Machine(root, capsys)
     assert sorted(machine.take_calls()) == ["app", "db", "nas:old-secret", "site"]
     return machine
@@ -145,7 +147,7 @@ def test_list_needs_no_server(machine: Machine, host: Host) -> None:
         ("site -reload-command='record x'", "record site -> record x", "record site", "record x", ["x"]),
         ("site -name=web", "site -> web", "service: site", "service: web", []),
         ("db -keystore-password-file={root}/password", "* keystore", "word: old-", "word: new-", ["db"]),
-        ("db -folder={root}/db/tls", "no longer renewed", "/db ", "/db/tls ", ["db"]),
+        ("db -folder={root}/db/tls", "move is not verified", "/db ", "/db/tls ", ["db"]),
         ("db -reload-command=none", "record db -> none", "        post_cmd_run: record db\n", "", []),
     ],
 )
@@ -155,6 +157,61 @@ def test_change_touches_one_setting_and_one_service(machine: Machine, arguments,
     assert (machine.config, machine.take_calls()) == (before.replace(old, new), calls)
     machine.run("setup -undo -yes")
     assert machine.config == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize(
+    ("command", "key_file"),
+    [
+        ("service change app", "app/privkey.pem"),
+        ("service change site", "certificates/www.key"),
+        ("setup -server=https://acme.test -target=container -container=app", "app/privkey.pem"),
+    ],
+)
+def test_undo_takes_the_key_back_from_a_new_owner(machine: Machine, command: str, key_file: str) -> None:
+    key = machine.root / key_file
+    os.chown(key, 4711, 4711)
+    before = read_file_permissions(key)
+    machine.run(f"{command} -owner=4712:4712 -yes")
+    assert key.stat().st_uid == 4712
+    machine.run("setup -undo -yes")
+    assert read_file_permissions(key) == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_plan_says_who_can_read_the_key(machine: Machine) -> None:
+    machine.run("service change app -owner=daemon:daemon -yes")
+    output = machine.run("service change app -owner=none -yes")
+    assert all(text in output for text in ("with the owner daemon:", "-owner=root", "group daemon loses"))
+    (machine.root / "app/privkey.pem").chmod(0o640)
+    assert "none -> daemon:daemon" in machine.run("service change app -folder={root}/moved -dry-run -yes")
+
+
+def test_undo_names_the_change_and_verifies_the_service(machine: Machine) -> None:
+    machine.run("service change db -keystore-password-file={root}/password -yes")
+    (machine.root / "bin/record").write_text("#!/bin/sh\nexit 1\n")
+    output = machine.run("setup -undo -yes", 3)
+    assert "undoes the change of db\n  * keystore-password" in output
+    assert "start the service" in output
+
+
+def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
+    before = machine.config
+    machine.run("service change db -keystore-password-file={root}/password -yes")
+    machine.take_calls()
+    host.server.away = True
+    machine.run("setup -undo -yes")
+    assert (machine.config, machine.take_calls()) == (before, ["db"])
+
+
+def test_undo_keeps_the_retry_of_another_service(machine: Machine) -> None:
+    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
+    machine.run("service change db -name=sql -yes")
+    machine.run("setup -undo -yes")
+    machine.run("setup -retry -dry-run")
+    machine.run("service change typo -folder={root}/second -yes", 3)
+    machine.run("setup -undo -yes", 3)
+    assert "service change NAME" in machine.run("setup -retry -yes", 1)
 
 
 def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
@@ -167,6 +224,8 @@ def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
         ("change db -folder={root}/app -yes", 1, "files of the service app"),
         ("change db -reload-command=default -yes", 1, "has no default"),
         ("change site -certificate=other -yes", 1, "named after its certificate"),
+        ("change db -name=app -yes", 1, "choose another -name"),
+        ("change db -name=nas -yes", 1, "choose another -name"),
         ("change nas -name=new -yes", 1, "can't rename"),
         ("change db -owner=none", 1, "add -yes"),
         ("change db -owner=none -dry-run", 0, "-> none"),
@@ -248,9 +307,9 @@ def test_destination_is_saved_only_after_a_delivery(machine: Machine) -> None:
     assert (destination["timeout"], destination["env"]["ZONE"]) == (77, "a")
 
     login = Path(destination["env"]["API_TOKEN"].removeprefix("file:"))
-    machine.run("service remove nas -yes")
+    assert "`acme-manager host remove nas`" in machine.run("service remove nas -yes")
     assert not login.exists()
-    machine.run("setup -undo -yes")
+    assert "undoes the removal of nas" in machine.run("setup -undo -yes")
     assert (login.read_text(), login.stat().st_mode & 0o007) == ("new-secret\n", 0)
 
 
