@@ -21,7 +21,7 @@ from acme_manager.agent.setup.new_host import (
     list_running_config_files,
 )
 from acme_manager.agent.setup.reload_hooks import build_reload_hook, is_superseded_hook
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, get_qualified_name
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
@@ -129,7 +129,7 @@ def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) 
         if service.export or file not in get_certificate_paths(config.common, service.identity).list_public_paths():
             continue
         if not service.is_source_only:
-            command = f"{SERVICE_COMMAND} remove {shlex.quote(service.key)}"
+            command = f"{SERVICE_COMMAND} remove {shlex.quote(get_qualified_name(service))}"
             sentences.append(f"Unless another program reads the file, run `{command}`.")
         if service.certificate.exports or service.certificate.destinations:
             sentences.append("Keep that certificate on the server, because other services or destinations use it.")

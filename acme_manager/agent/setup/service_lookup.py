@@ -34,11 +34,18 @@ def find_service(config: AgentConfig, name: str, *, includes_unlisted: bool = Fa
         for service in list_local_services(config)
         if includes_unlisted or not service.is_source_only
     }
-    service = by_name.get(name) or by_key.get(name.rstrip("/"))
+    by_qualified_name = {get_qualified_name(service): service for service in by_key.values() if not service.export}
+    service = by_name.get(name) or by_qualified_name.get(name) or by_key.get(name.rstrip("/"))
     if service is None:
         advice = f"choose one of {', '.join(by_name)}" if by_name else "run an install command first"
         raise NotFound(f"this host has no service or destination '{name}': {advice}")
     return service
+
+
+def get_qualified_name(service: LocalService) -> str:
+    """Return `NAME@CERTIFICATE` for an entry's service, which stays valid when another service gets the same name."""
+    suffix = f"@{service.identity}"
+    return service.name if service.name == service.key else service.name.removesuffix(suffix) + suffix
 
 
 def get_service_key(service: ServiceOrDestination) -> str:

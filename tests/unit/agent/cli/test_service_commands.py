@@ -229,6 +229,7 @@ def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
         ("change nas -name=new -yes", 1, "can't rename"),
         ("change db -owner=none", 1, "add -yes"),
         ("change db -owner=none -dry-run", 0, "-> none"),
+        ("remove site@www -dry-run", 0, "no longer run: record site"),
         ("remove db", 1, "add -yes"),
         ("remove nas -dry-run", 0, "Nothing was changed"),
     ]:
