@@ -23,20 +23,21 @@ from acme_manager.agent.files.export_folder import (
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
-from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in
+from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets.dialogue import describe_setting
 from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
-from acme_manager.agent.setup.targets.local_owners import read_key_owner
+from acme_manager.agent.setup.targets.local_owners import read_key_owner, require_owner_matches_unit
 from acme_manager.agent.setup.targets.local_questions import CONTAINER_ENGINES, ask_for_service
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
+from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.targets.model import fill_template
-from acme_manager.domain.targets.restart_hooks import correct_outdated_hook
+from acme_manager.domain.targets.restart_hooks import correct_outdated_hook, read_hook_answers
 
 START_WAIT_SECONDS = 60.0  # for a service that is configured, but starts slowly
 _ANSWERED_SETTINGS = ("service", "format_password", "owner", "group", "post_cmd_run", "check")
@@ -165,6 +166,10 @@ def deploy_and_verify(
         lines += starmap(_describe_probe, outcome.checks.items())
     else:
         lines.append("  No service was verified, because -check has no address.")
+    unit = read_hook_answers("java", settings.post_cmd_run).get("service")
+    if unit and _has_unit_failed(unit):
+        is_complete = False
+        lines.append(f"  {unit} has failed, and the hook starts no stopped service: run `sudo systemctl start {unit}`.")
     if not is_complete:
         lines.append("Configure the service to use these files, and start the service, or check the service's log.")
     elif run.problems:
@@ -195,6 +200,8 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     if isinstance(settings, CertificateExport):
         _require_free_folder(settings, request, [service for service in services if service != existing])
         require_usable_export_folder(settings)
+        if "service" in request.dialogue.answers and request.dialogue.has_changed("service", "owner"):
+            require_owner_matches_unit(settings, request.dialogue.answers["service"])
         if request.dialogue.has_changed("folder", "owner"):
             controls_container = any(engine in settings.post_cmd_run for engine in CONTAINER_ENGINES)
             _require_owner_access(settings, is_mounted=controls_container or "container" in request.dialogue.answers)
@@ -206,6 +213,12 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     )
     plan.render_config()  # fails if the file's YAML style prevents the edit
     return plan
+
+
+def _has_unit_failed(unit: str) -> bool:
+    with suppress(HostCommandFailed):
+        return read_unit_properties(unit, "ActiveState").get("ActiveState") == "failed"
+    return False
 
 
 def _require_free_folder(export: CertificateExport, request: TargetRequest, others: Sequence[LocalService]) -> None:

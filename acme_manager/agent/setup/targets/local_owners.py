@@ -1,4 +1,4 @@
-"""Proposes an owner for a service's files. Root is never proposed, so that a later chown outlasts renewals."""
+"""Proposes and checks the owner of a service's files. Root is never proposed, so that a chown outlasts renewals."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from pathlib import Path
 
 from acme_manager.agent.config.model import CertificateExport
 from acme_manager.agent.files.export_folder import list_export_file_names
+from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.setup.agent_service import read_unit_properties
+from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 
 _ROOT_USERS = frozenset({"", "0", "root"})
@@ -26,6 +28,24 @@ def find_unit_user(unit: str) -> str:
             f"systemd can't load the service '{unit}'. Check the name, or give an owner and a reload command."
         )
     return ""
+
+
+def require_owner_matches_unit(export: CertificateExport, unit: str) -> None:
+    """Raise Conflict if the key would belong to another user than the service's, and no group can read the key.
+
+    Root only gets a notice, because systemd can pass root's files to a service with LoadCredential=.
+    """
+    if export.group or not export.owner:
+        return
+    user = find_unit_user(unit)
+    with suppress(LookupError):  # a dynamic user exists only while its service runs
+        user_id, _ = FileOwnership(owner=user).resolve_uid_and_gid()
+        owner_id, _ = FileOwnership(owner=export.owner).resolve_uid_and_gid()
+        if user and user_id != owner_id:
+            problem = f"{unit} runs as {user}, who can't read a key that belongs to {export.owner}"
+            if export.owner not in _ROOT_USERS:
+                raise Conflict(f"{problem}: pass -owner={user}, or add that user's group as -owner=USER:GROUP")
+            _print_notice(f"Warning: {problem}.")
 
 
 def find_container_user(engine: str, container: str) -> str:

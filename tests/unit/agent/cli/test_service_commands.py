@@ -195,6 +195,16 @@ def test_undo_names_the_change_and_verifies_the_service(machine: Machine) -> Non
     assert "start the service" in output
 
 
+def test_java_service_needs_a_readable_key_and_a_unit_that_has_not_failed(machine: Machine) -> None:
+    systemctl = machine.root / "bin/systemctl"
+    systemctl.write_text("#!/bin/sh\necho LoadState=loaded; echo User=4711; echo ActiveState=failed\n")
+    systemctl.chmod(0o755)
+    output = machine.run("service change db -reload-command='systemctl try-restart shop' -yes", 3)
+    assert "`sudo systemctl start shop`" in output
+    assert "pass -owner=4711" in machine.run("service change db -owner=4712 -yes", 1)
+    assert "Warning: shop runs as 4711" in machine.run("service change db -owner=root -dry-run -yes")
+
+
 def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
     before = machine.config
     machine.run("service change db -keystore-password-file={root}/password -yes")
