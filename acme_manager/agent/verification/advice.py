@@ -32,7 +32,7 @@ from acme_manager.domain.times import format_utc_time
 RELOAD_COMMAND = "systemctl reload"
 _SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 _FIX_FAILED_RELOAD = "keep the service running, and correct the error that made post_cmd_run fail"
-_USE_INSTALLED_FILES = "configure it to use the files in certificate_dir"
+_USE_FILES_IN = "configure it to use the files in"
 
 
 async def combine_observations_into_result(
@@ -175,9 +175,9 @@ async def _describe_wrong_served_certificate(
     # A service that can't reload its configuration may not start again, so a restart could cause an outage.
     instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
     if observation.other_file and not reload_failed:  # a failed command may be the command that updates a copy
-        instruction = f"{_USE_INSTALLED_FILES} instead of {observation.other_file}, then {instruction}"
+        instruction = f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {instruction}"
     elif observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
-        instruction = f"{_USE_INSTALLED_FILES}, then {instruction}"
+        instruction = f"{_USE_FILES_IN} {observation.folder}, then {instruction}"
     sites = format_truncated_name_list(dict.fromkeys(member.name for member in group))
     ports = sorted({member.listener.port for member in group})
     return (
@@ -203,10 +203,10 @@ def _describe_foreign_certificate(observation: ServedCertificateObservation, ins
     if observation.rejection and served.can_serve(observation.name):
         return (
             f"{observation.listener} serves an unmanaged certificate for {observation.name} that clients reject "
-            f"({observation.rejection}): correct the site's certificate file, or use the files in certificate_dir, "
-            "and reload the service"
+            f"({observation.rejection}): correct the site's certificate file, or use the files in "
+            f"{observation.folder}, and reload the service"
         )
-    advice = f"{_USE_INSTALLED_FILES}, and reload the service"
+    advice = f"{_USE_FILES_IN} {observation.folder}, and reload the service"
     if not is_name_covered(served.names, observation.name):
         description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         if observation.listener.program == "haproxy":

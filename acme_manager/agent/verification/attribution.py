@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.domain.dane import parse_check_ports
 
 
@@ -35,6 +38,23 @@ def assign_listeners(
         }
     assigned[entry.key] |= remaining | _select_by_port(entry, listeners)
     return assigned
+
+
+def add_export_folders(
+    services: Sequence[LocalService], observations: Sequence[ServedCertificateObservation]
+) -> Sequence[ServedCertificateObservation]:
+    """Return the observations with the folder of the export that each port belongs to, for the advice."""
+    listeners = {observation.listener for observation in observations}
+    folders = {
+        listener: str(service.export.folder)
+        for service in services
+        if service.export
+        for listener in _select_by_name(service, listeners) | _select_by_port(service, listeners)
+    }
+    return [
+        replace(observation, folder=folders.get(observation.listener, observation.folder))
+        for observation in observations
+    ]
 
 
 def _select_by_name(service: LocalService, listeners: Collection[TcpListener]) -> set[TcpListener]:

@@ -41,6 +41,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
     site_match: SiteMatch = SiteMatch.LISTED
     shadowing: str = ""  # why another site answers for the name, and the fix
+    folder: str = "certificate_dir"  # with the files that the service should use
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
 
     @property
@@ -136,7 +137,14 @@ class PortAnswers:
             yield self._observe(identity, name, leaf, ServedNameStatus.FOREIGN)
 
     def _observe(
-        self, identity: str, name: str, leaf: LeafCertificate, status: ServedNameStatus, **flags: bool
+        self,
+        identity: str,
+        name: str,
+        leaf: LeafCertificate,
+        status: ServedNameStatus,
+        *,
+        is_current: bool = False,
+        hides_installed: bool = False,
     ) -> ServedCertificateObservation:
         verdict = self.judge.judge(leaf, name, self.installed.leaves[identity])
         return ServedCertificateObservation(
@@ -151,7 +159,8 @@ class PortAnswers:
             other_file=""
             if status is ServedNameStatus.FOREIGN or self.installed.is_installed(leaf)
             else self._find_other_file(leaf),
-            **flags,
+            is_current=is_current,
+            hides_installed=hides_installed,
         )
 
     def _find_other_file(self, served: LeafCertificate) -> str:

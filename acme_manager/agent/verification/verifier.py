@@ -32,6 +32,7 @@ from acme_manager.agent.verification.advice import (
     combine_observations_into_result,
     get_reload_instruction,
 )
+from acme_manager.agent.verification.attribution import add_export_folders
 from acme_manager.agent.verification.boot import Boot, read_current_boot
 from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_left_out_gaps, select_unserved_names
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
@@ -252,7 +253,11 @@ class DeploymentVerifier:
         )
         identity_by_key = {service.key: service.identity for service in chain.from_iterable(findings.services.values())}
         changed = {identity_by_key.get(key, key) for key in activity.changed}
-        findings.observations = await self._observe_local_services(findings.common, installed, changed, reload=reload)
+        observations = await self._observe_local_services(findings.common, installed, changed, reload=reload)
+        findings.observations = {
+            identity: add_export_folders(findings.services.get(identity, ()), observed)
+            for identity, observed in observations.items()
+        }
         findings.on_host.update(
             await self._conclude_from_observations(
                 leaves, findings.observations, evidence, now, activity.failed_identities

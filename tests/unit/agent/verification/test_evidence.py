@@ -416,3 +416,11 @@ async def test_outdated_port_repeats_only_its_own_hook(machine: Machine, monkeyp
     machine.host.configure(entry, cmd_enabled=True)  # the removed service keeps running
     assert [await machine.verify(minutes_later=60) for _ in range(2)] == ["failure"] * 2
     assert [call.args[0].text for call in run_command.call_args_list] == repeated_hooks
+
+
+async def test_advice_for_an_export_names_its_folder(machine: Machine) -> None:
+    await machine.start_services()
+    folder = machine.host.folder / "moved"
+    machine.host.configure({**WWW, "exports": [{"folder": str(folder), "check": "127.0.0.1:443"}]})
+    machine.answers = {WEB: [LeafCertificate.from_certificate(make_certificate("blog", "blog"))]}
+    assert f"use the files in {folder}," in str((await machine.host.run()).problems)
