@@ -14,12 +14,14 @@ from pathlib import Path
 
 import attrs
 import pytest
+import trio
 import yaml
 
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
-from tests.support.program import find_program
+from tests.integration.site import eventually
+from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 
 pytestmark = pytest.mark.starts_first
 
@@ -79,6 +81,16 @@ class Host:
         for endpoint in endpoints:
             served = f"timeout 20 openssl s_client -connect {endpoint} </dev/null | openssl x509 -noout -serial"
             wait_for_shell_condition(self.machine, f'[ "$({served})" = "$({installed})" ]')
+
+    def expect_deployed_on_server(self) -> None:
+        """Wait for the verified status. The agent checks a starting service only once a minute, so request a run."""
+
+        async def is_deployed():
+            hosts = self.server.read_api("/hosts")
+            return [deployment["status"] for host in hosts for deployment in host["deployments"]] == ["current"]
+
+        self.machine.run("systemctl kill --kill-who=main --signal=USR1 acme-manager-client")
+        trio.run(eventually, is_deployed, 2 * WAIT_TIMEOUT_SECONDS)
 
     def append(self, path: str, text: str) -> None:
         self.machine.run(f"mkdir -p $(dirname {path}); printf '%s\\n' {shlex.quote(text)} >>{path}")
@@ -177,6 +189,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
                 set_up_unconfigured_service(host, target)
         host.renew_and_expect_handshakes(*(endpoint for case in CASES.values() for endpoint in case.endpoints))
         wait_for_shell_condition(machine, "acme-manager-client status")
+        host.expect_deployed_on_server()
         (entry,) = yaml.safe_load(machine.run("cat /etc/acme-manager/client-config.yml"))["certificate"]
         hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
         restart_hooks = [hooks["app"], hooks["shop"]]
