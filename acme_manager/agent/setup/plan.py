@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import (
     WEB_SERVER_PROGRAMS,
@@ -20,7 +21,7 @@ from acme_manager.agent.setup.new_host import (
     HostEnrollment,
     list_running_config_files,
 )
-from acme_manager.agent.setup.reload_hooks import build_reload_hook, is_superseded_hook
+from acme_manager.agent.setup.reload_hooks import build_reload_hook, find_reloaded_web_server, is_superseded_hook
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, get_qualified_name
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
@@ -98,7 +99,8 @@ def plan_host_setup(
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
     hook = build_reload_hook(server)
     entry["post_cmd_run"] = hook
-    existing = places.load_config(pull_only=True).certificates_by_identity.get(enrolled.identity)
+    existing_entries = places.load_config(pull_only=True).certificates_by_identity
+    existing = existing_entries.get(enrolled.identity)
     old_hook = existing.post_cmd_run if existing else ""
     replaces_hook = is_superseded_hook(old_hook, server)
     fallback_config = places.render_config_with_certificate(entry, facts.common, replaces_hook=replaces_hook)
@@ -119,6 +121,10 @@ def plan_host_setup(
     ]
     if replaces_hook:
         notes.append(f"The certificate's reload command changes: {old_hook} -> {hook}")
+        if find_reloaded_web_server(old_hook) is not server:  # a new file format would run the stopped server's hook
+            editor = ConfigEditor(config, list(existing_entries))
+            editor.update(editor.locate_entry(enrolled.identity), {"post_cmd_run": old_hook}, {})
+            plan = replace(plan, initial_config=editor.text)
     return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)
 
 

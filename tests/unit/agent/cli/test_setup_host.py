@@ -270,6 +270,12 @@ def test_new_install_command_replaces_only_its_own_outdated_hook(
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     places.config.write_text(places.render_config_with_certificate({"install": "www", "post_cmd_run": old_hook}, {}))
+
+    def run_agent_once(*_):
+        assert is_running or "reload apache2" not in places.config.read_text()
+        return AgentRunResult()
+
+    monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent_once)
     code, output = setup("-yes")
     (entry,) = yaml.safe_load(places.config.read_text())["certificate"]
     expected_hook = reload_hooks.build_reload_hook(nginx.WEB_SERVER) if is_replaced else old_hook
