@@ -98,10 +98,13 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
         _update_unfinished_setup(request, plan.key)
         if request.target.group is TargetGroup.LOCAL and plan.own_files:  # a new sandbox takes effect at a start
             restart_running_agent_service(places)
-    print(*result.notes, f"\nThe settings of {name} are saved.", *result.lines, sep="\n")
+    saved_name = request.dialogue.answers.get("name") or name
+    print(*result.notes, f"\nThe settings of {saved_name} are saved.", *result.lines, sep="\n")
     if result.is_complete:
         return 0
     print(describe_next_verification(plan.key))
+    if changes:
+        print("To revert this change, run `sudo acme-manager-client setup -undo`.")
     return EXIT_NOT_SERVED
 
 

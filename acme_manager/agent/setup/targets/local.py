@@ -170,7 +170,9 @@ def deploy_and_verify(
     if unit and _has_unit_failed(unit):
         is_complete = False
         lines.append(f"  {unit} has failed, and the hook starts no stopped service: run `sudo systemctl start {unit}`.")
-    if not is_complete:
+    if outcome.error:
+        lines.append("Fix the cause of that error. A new service has to be configured and started first.")
+    elif not is_complete:
         lines.append("Configure the service to use these files, and start the service, or check the service's log.")
     elif run.problems:
         lines += ["\nThe agent also reported these problems on this host:", *run.problems]

@@ -214,6 +214,16 @@ def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
     assert (machine.config, machine.take_calls()) == (before, ["db"])
 
 
+def test_failed_change_names_the_renamed_service_and_offers_the_undo(machine: Machine) -> None:
+    before = machine.config
+    output = machine.run("service change db -name=sql -reload-command=false -yes", 3)
+    assert "settings of sql" in output
+    assert "Configure the service" not in output
+    assert "setup -undo" in output
+    machine.run("setup -undo -yes")
+    assert machine.config == before
+
+
 def test_undo_keeps_the_retry_of_another_service(machine: Machine) -> None:
     machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
     machine.run("service change db -name=sql -yes")
