@@ -90,7 +90,7 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
         uses=(),
         was_enabled=is_agent_service_enabled(places),
         permissions=read_service_permissions(places.load_config(pull_only=True)),
-        description="\n".join([f"the change of {name}", *changes]),
+        description="\n".join([f"the change of {name}, which was:", *changes]),
         changed_service=request.existing_key if request.target.group is TargetGroup.LOCAL else "",
     )
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):

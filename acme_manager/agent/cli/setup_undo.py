@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
-from acme_manager.agent.setup.service_lookup import describe_next_verification
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -35,6 +35,7 @@ from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
 )
 from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
@@ -55,12 +56,18 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     selected_setups = setups if flags.undo_all else setups[:1]
     earlier_setups = setups[len(selected_setups) :]
     agent_files = compute_reverted_agent_files(selected_setups)
+    if agent_files is None and not flags.undo_all and setups[0].metadata.description:
+        raise Conflict(
+            "the most recent change can't be undone, because the agent's files were edited at the same place "
+            f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change`"
+        )
     web_server_undo = plan_web_server_undo(selected_setups, places)
     _require_earlier_certificates(web_server_undo.edits, earlier_setups)
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
     keeps_config = places.config.exists() and not deletes_config
     uninstalls = not earlier_setups and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
-    _print_undo_plan(selected_setups, agent_files or {}, uninstalls=uninstalls)
+    _print_undo_plan(selected_setups, agent_files, uninstalls=uninstalls)
+    print_lines(_warn_about_restored_passwords(places, agent_files or {}))
     print_lines(web_server_undo.summary)
     if flags.dry_run:
         print("Nothing was changed.")
@@ -167,16 +174,40 @@ def _revert_agent(
 
 
 def _print_undo_plan(
-    setups: Sequence[UndoableHostSetup], agent_files: Mapping[Path, str | None], *, uninstalls: bool
+    setups: Sequence[UndoableHostSetup], agent_files: Mapping[Path, str | None] | None, *, uninstalls: bool
 ) -> None:
     print()
     for description in dict.fromkeys(map(_describe_setup, setups)):
         print(f"This undoes {description}")
     print("Your own later edits to the files are kept.")
+    if agent_files is None:
+        print(
+            "Because of such edits, the agent's files can't be reverted: only the web servers' files change, and the "
+            f"agent keeps all its services. Remove each service with `{SERVICE_COMMAND} remove NAME`."
+        )
+        return
     for path, text in agent_files.items():
         print(f"{'Delete' if text is None else 'Restore'} {path}")
     if uninstalls:
         print(f"Uninstall the package {AGENT_SERVICE}")
+
+
+def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mapping[Path, str | None]) -> Iterator[str]:
+    """Yield a warning for each keystore that gets its previous password, which its service may no longer have."""
+    restored_text = agent_files.get(places.config)
+    config = _load_valid_config(places)
+    if not (restored_text and config):
+        return
+    entries = filter(None, (load_yaml_text(restored_text) or {}).get("certificate") or ())
+    exports = (export for entry in entries for export in entry.get("exports") or () if export)
+    passwords = {str(Path(export["folder"])): str(export.get("format_password") or "") for export in exports}
+    for service in list_local_services(config):
+        if service.key in passwords and passwords[service.key] != service.settings.format_password:
+            yield (
+                f"Warning: the keystore of {service.name} gets its previous password, and the agent runs the service's "
+                "reload command. Put that password into the service's configuration first, or the service can't "
+                "open the keystore."
+            )
 
 
 def _describe_setup(setup: UndoableHostSetup) -> str:

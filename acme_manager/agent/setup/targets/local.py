@@ -171,7 +171,7 @@ def deploy_and_verify(
         is_complete = False
         lines.append(f"  {unit} has failed, and the hook starts no stopped service: run `sudo systemctl start {unit}`.")
     if outcome.error:
-        lines.append("Fix the cause of that error. A new service has to be configured and started first.")
+        lines.append("Fix the cause of that error. If the service is not running, configure and start the service.")
     elif not is_complete:
         lines.append("Configure the service to use these files, and start the service, or check the service's log.")
     elif run.problems:

@@ -191,7 +191,7 @@ def test_undo_names_the_change_and_verifies_the_service(machine: Machine) -> Non
     machine.run("service change db -keystore-password-file={root}/password -yes")
     (machine.root / "bin/record").write_text("#!/bin/sh\nexit 1\n")
     output = machine.run("setup -undo -yes", 3)
-    assert "undoes the change of db\n  * keystore-password" in output
+    assert "undoes the change of db, which was:\n  * keystore-password" in output
     assert "start the service" in output
 
 
@@ -220,6 +220,26 @@ def test_failed_change_names_the_renamed_service_and_offers_the_undo(machine: Ma
     assert "settings of sql" in output
     assert "Configure the service" not in output
     assert "setup -undo" in output
+    machine.run("setup -undo -yes")
+    assert machine.config == before
+
+
+def test_undo_warns_before_it_restores_a_keystore_password(machine: Machine) -> None:
+    machine.run("service change db -name=sql -yes")
+    assert "previous password" not in machine.run("setup -undo -dry-run")
+    machine.run("service change sql -keystore-password-file={root}/password -yes")
+    assert "keystore of sql gets its previous password" in machine.run("setup -undo -dry-run")
+
+
+def test_undo_of_a_change_that_was_edited_afterwards_is_refused(machine: Machine, tmp_path: Path) -> None:
+    before = machine.config
+    machine.run("service change db -reload-command='record x' -yes")
+    changed = machine.config
+    config_file = AgentInstallation(tmp_path).config
+    config_file.write_text(changed.replace("record x", "record y"))
+    machine.run("setup -undo -yes", 1)
+    assert "keeps all its services" in machine.run("setup -undo -all -dry-run")
+    config_file.write_text(changed)
     machine.run("setup -undo -yes")
     assert machine.config == before
 
