@@ -1,0 +1,181 @@
+"""The messages of a host migration: the host proposes certificates, a person decides, and the server orders them.
+
+The host authenticates its proposal with the enrollment token, and every later request with a secret of its own choice.
+All texts from the host are untrusted.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import attrs
+import msgspec
+
+MIGRATION_FLAG = "migrate"
+"""The flag of `acme-manager-client setup` that the install script sets for a command without a certificate."""
+MAX_PROPOSED_CERTIFICATES = 100
+MAX_PROPOSAL_BYTES = 128 * 1024
+MAX_MIGRATION_TEXT_CHARACTERS = 1000  # the server truncates longer texts
+MIN_MIGRATION_SECRET_CHARACTERS = 32
+MAX_MIGRATION_WAIT_SECONDS = 20
+
+
+class MigrationState(enum.StrEnum):
+    """The progress of a host migration. `finished` means that the host has reported on each selected certificate."""
+
+    WAITING_FOR_HOST = "waiting_for_host"
+    PROPOSED = "proposed"
+    DECLINED = "declined"
+    CONFIRMED = "confirmed"
+    FINISHED = "finished"
+
+
+class OrderState(enum.StrEnum):
+    """The progress of one certificate on the server."""
+
+    NOT_ORDERED = "not_ordered"
+    ORDERING = "ordering"
+    AWAITING_APPROVAL = "awaiting_approval"
+    ISSUED = "issued"
+    FAILED = "failed"
+
+
+class SwitchOutcome(enum.StrEnum):
+    """What became of one certificate on the host."""
+
+    MIGRATED = "migrated"
+    MANUAL_STEP = "manual_step"  # installed, but a person has to configure the service
+    NOT_MIGRATED = "not_migrated"
+    UNDONE = "undone"
+
+
+@attrs.frozen(kw_only=True)
+class ProposedCertificate:
+    """A certificate that a host proposes.
+
+    - `key`: the host's own identifier, which is unique in the proposal.
+    - `names`: the primary name comes first.
+    - `key_type`: such as `ec256`; empty for the server's default.
+    - `used_by`: the sites and services that will get the certificate.
+    - `old_client`: the ACME client that renews the current certificate, such as `certbot`.
+    - `replaces_trusted`: true if the current certificate is not a staging or self-signed certificate.
+    - `unselected_reason`: why the certificate is not selected by default.
+    - `stops`: the renewals and hooks that will stop.
+    """
+
+    key: str = ""
+    names: tuple[str, ...] = ()
+    key_type: str = ""
+    used_by: tuple[str, ...] = ()
+    old_client: str = ""
+    replaces_trusted: bool = False
+    unselected_reason: str = ""
+    stops: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class HostProposal:
+    """The certificates that a host proposes.
+
+    - `searched`: where the host has searched for other users of the current certificates' files.
+    - `notes`: other changes to the host that the confirmation covers.
+    """
+
+    certificates: tuple[ProposedCertificate, ...] = ()
+    searched: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class ProposalParams:
+    """An enrollment token (`code`), and the `proposal` of a `host`. Without a proposal, nothing is changed.
+
+    `secret` is a random text of at least 32 characters, which authenticates the host's later requests.
+    """
+
+    code: str = attrs.field(default="", repr=False)
+    secret: str = attrs.field(default="", repr=False)
+    host: str = ""
+    proposal: HostProposal | None = None
+
+
+@attrs.frozen(kw_only=True)
+class MigrationCredentials:
+    """The `id` of a migration, and the `secret` that the host has sent with its proposal."""
+
+    id: str = ""
+    secret: str = attrs.field(default="", repr=False)
+
+
+@attrs.frozen(kw_only=True)
+class MigrationStatusParams(MigrationCredentials):
+    """The `id` and `secret` of a migration. `wait` is the longest wait for the decision or the orders, in seconds."""
+
+    wait: int = 0
+
+
+@attrs.frozen(kw_only=True)
+class MigrationOrderParams(MigrationCredentials):
+    """The `id` and `secret` of a migration, and the `keys` of the selected certificates to order."""
+
+    keys: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class SwitchResult:
+    """What became of the certificate `key`: `migrated`, `manual_step`, `not_migrated` or `undone`, with any reason."""
+
+    key: str = ""
+    outcome: str = ""
+    detail: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class MigrationResultParams(MigrationCredentials):
+    """The `id` and `secret` of a migration, and the `results` of selected certificates."""
+
+    results: tuple[SwitchResult, ...] = ()
+
+
+class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that a person has selected, as the host sees it.
+
+    - `names`: without the names that the person has dropped.
+    - `route_names`: the names whose HTTP-01 challenges the host has to pass to the server.
+    - `reused`: true if the host receives an existing certificate and its key.
+    - `error`: why the order has failed or waits for approval, with the fix.
+    - `uid`, `key_type` and `entry` (for `client-config.yml`) are set once the certificate is issued.
+    """
+
+    key: str
+    names: tuple[str, ...]
+    route_names: tuple[str, ...] = ()
+    reused: bool = False
+    order: OrderState = OrderState.NOT_ORDERED
+    error: str = ""
+    uid: str = ""
+    key_type: str = ""
+    entry: dict[str, str | int | bool] = {}
+
+
+class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A migration, as the host sees it.
+
+    - `staging`: true if the issuer is a staging CA.
+    - `given_names`: the names of each certificate that was confirmed in advance.
+    - `confirmation_url`: the page on which a person confirms the proposal.
+    - `certificates`: the selected certificates; empty before the confirmation.
+    - `warnings`: why names that were given in advance get no certificate.
+    - `token`: the host's new API token, only in the response that creates the token.
+    """
+
+    id: str
+    state: MigrationState
+    owner: str
+    issuer: str
+    staging: bool = False
+    given_names: tuple[tuple[str, ...], ...] = ()
+    confirmation_url: str = ""
+    certificates: tuple[SelectedCertificate, ...] = ()
+    warnings: tuple[str, ...] = ()
+    token: str = ""
