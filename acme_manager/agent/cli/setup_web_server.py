@@ -123,7 +123,7 @@ def _change_web_server(
         change=plan.change,
         trust=TrustStore(read_trusted_roots(host.places.get_certificate_dir())),
         interruption=interruption,
-        new_file=plan.certificate.file,
+        new_files=[plan.certificate.file],
     )
     try:
         with transaction.begin() as comparison:

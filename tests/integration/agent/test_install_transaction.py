@@ -68,7 +68,7 @@ class Host:
                 change=replace(plan, edits=edits),
                 trust=TrustStore(()),
                 interruption=interruption,
-                new_file=new.file,
+                new_files=[new.file],
             ).run()
 
 

@@ -35,13 +35,13 @@ class ChangeRolledBack(AcmeManagerError):
 
 @attrs.frozen(kw_only=True, eq=False)
 class WebServerTransaction:
-    """One change of a web server. `SiteComparison` explains `new_file` and `accepts_rejection`."""
+    """One change of a web server. `SiteComparison` explains `new_files` and `accepts_rejection`."""
 
     server: WebServerDriver
     change: WebServerConfigChange
     trust: TrustStore
     interruption: Interruption
-    new_file: Path | None = None
+    new_files: Sequence[Path] = ()
     accepts_rejection: bool = False
     stays_stopped: bool = False  # the web server is not running, and reads its files when it starts
     unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
@@ -64,7 +64,7 @@ class WebServerTransaction:
             listening,
             self.trust,
             self.interruption,
-            new_file=self.new_file,
+            new_files=self.new_files,
             accepts_rejection=self.accepts_rejection,
         )
         trio.run(comparison.record_baseline)

@@ -13,9 +13,15 @@ import trio
 
 from acme_manager.agent.setup.transaction.addresses import find_local_host
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.agent.setup.transaction.losses import VisitComparer, Visits, describe_unrestored_visit
+from acme_manager.agent.setup.transaction.losses import (
+    VisitComparer,
+    Visits,
+    describe_lost_trust,
+    describe_unrestored_visit,
+)
 from acme_manager.agent.setup.transaction.visits import Visit, visit_plain_site, visit_tls_site
 from acme_manager.agent.setup.web_servers.routing import Address, NameOutcome
+from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import ECDSA, RSA, LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget
@@ -37,7 +43,7 @@ _REQUESTABLE_NAME = re.compile(r"(?:\*\.)?[\w.:-]*", re.ASCII)
 
 @attrs.frozen(kw_only=True)
 class ComparisonResult:
-    """What a change has done, as messages for the user. `confirmed` has the places that serve the new certificate."""
+    """What a change has done, as messages for the user. `confirmed` has the places that serve a new certificate."""
 
     losses: Sequence[str] = ()
     differences: Sequence[str] = ()
@@ -57,8 +63,8 @@ def read_configured_leaves(outcomes: Iterable[NameOutcome]) -> Mapping[Path, Lea
 class SiteComparison:
     """Visits the names of a plan. Methods raise Interrupted.
 
-    The names must get the certificate in `new_file` where the plan says so. With `accepts_rejection`, a certificate
-    that clients reject is no loss.
+    The names must get the certificates in `new_files` where the plan says so. With `accepts_rejection`, a
+    certificate that clients reject is no loss.
     """
 
     def __init__(
@@ -68,7 +74,7 @@ class SiteComparison:
         trust: TrustStore,
         interruption: Interruption,
         *,
-        new_file: Path | None = None,
+        new_files: Sequence[Path] = (),
         accepts_rejection: bool = False,
     ) -> None:
         # If time runs out, the names that change have been visited.
@@ -76,19 +82,28 @@ class SiteComparison:
         configured = {outcome.address for outcome in outcomes}
         self._hosts = {address: find_local_host(address, configured, listening) for address in configured}
         self._leaves = read_configured_leaves(outcomes)
-        self._new_file = new_file
-        self._installed = self._leaves.get(new_file) if new_file else None
-        self._judge = CertificateJudge(trust, SystemClock().now(), [self._installed] if self._installed else [])
+        self._installed = {file: self._leaves[file] for file in new_files if file in self._leaves}
+        self._judge = CertificateJudge(trust, SystemClock().now(), self._installed.values())
         self._interruption = interruption
         self._accepts_rejection = accepts_rejection
         self._before: Visits = {}
 
     async def record_baseline(self) -> None:
-        """Record what clients get before the change."""
+        """Record what clients get before the change. Raises Conflict if a site would lose a trusted certificate."""
         reachable = [outcome for outcome in self._outcomes if self._hosts[outcome.address]]
         self._before = await self._visit(
             [outcome for outcome in reachable if _REQUESTABLE_NAME.fullmatch(outcome.name)]
         )
+        losses = _group_messages(
+            (outcome, describe_lost_trust(self._judge.judge(old, outcome.name), self._judge.judge(new, outcome.name)))
+            for outcome, visit in self._before.items()
+            for new in self._list_required_leaves(outcome)
+            for old in visit.leaves.values()
+        )
+        if losses:
+            raise Conflict(
+                "\n  - ".join(["the web server was not changed, because clients would get errors:", *losses])
+            )
 
     async def compare(self) -> ComparisonResult:
         """Wait for the reload, and compare what clients get with the baseline."""
@@ -110,7 +125,7 @@ class SiteComparison:
             confirmed={
                 outcome
                 for outcome in after
-                if self._installed and self._installed.fingerprint in after[outcome].fingerprints
+                if any(leaf.fingerprint in after[outcome].fingerprints for leaf in self._installed.values())
             },
         )
 
@@ -139,7 +154,7 @@ class SiteComparison:
         is_predictable = all(file.path in self._leaves for file in outcome.after) and (
             outcome.is_covered or outcome.was_covered
         )
-        is_changing = self._requires_new_certificate(outcome) or (
+        is_changing = bool(self._list_required_leaves(outcome)) or (
             outcome.before != outcome.after and bool(before.leaves)
         )
         return is_predictable and is_changing and not self._is_as_planned(outcome, before)
@@ -149,11 +164,13 @@ class SiteComparison:
             return not visit.fingerprints & self._before[outcome].fingerprints
         return visit.fingerprints == {self._leaves[file.path].fingerprint for file in outcome.after}
 
-    def _requires_new_certificate(self, outcome: NameOutcome) -> bool:
-        if not (self._new_file and self._installed and outcome.gets_file(self._new_file)):
-            return False
+    def _list_required_leaves(self, outcome: NameOutcome) -> Sequence[LeafCertificate]:
+        """Return the new certificates that a name must get."""
         was_broken = bool(outcome.before) and not (self._before[outcome].leaves or outcome.gains_site)
-        return is_name_covered(self._installed.names, outcome.name) and not was_broken
+        if was_broken:
+            return []
+        leaves = (self._installed[file.path] for file in outcome.after if file.path in self._installed)
+        return [leaf for leaf in leaves if is_name_covered(leaf.names, outcome.name)]
 
     def _find_losses(self, after: Visits) -> Mapping[NameOutcome, str]:
         comparer = VisitComparer(self._before, after, self._judge, self._leaves)
@@ -162,8 +179,8 @@ class SiteComparison:
             loss = comparer.find_loss(outcome)
             if not (loss or self._accepts_rejection):
                 loss = comparer.find_rejection(outcome)
-            if not loss and self._installed and self._requires_new_certificate(outcome):
-                loss = comparer.find_serving_error(outcome, self._installed)
+            for leaf in self._list_required_leaves(outcome):
+                loss = loss or comparer.find_serving_error(outcome, leaf)
             if not loss and self._installed:  # an undo may remove HTTPS together with the redirect
                 loss = comparer.find_dropped_redirect(outcome)
             if loss:

@@ -10,7 +10,7 @@ from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, NameOutco
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.domain.certificates.verdict import REJECTION_CODES, VerdictCode
+from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict, VerdictCode
 
 _MIN_REDIRECT_STATUS = 300
 _MIN_ERROR_STATUS = 400
@@ -72,11 +72,9 @@ class VisitComparer:
             new = self._judge.judge(leaf, outcome.name)
             if new.is_rejected and not old.is_rejected:
                 return f"clients reject the certificate ({new.describe(REJECTION_CODES)})"
-            if new.has(VerdictCode.UNKNOWN_ROOT) and not old.has(*_UNTRUSTED_CODES):
-                return (
-                    f"the site loses its trusted certificate ({new.describe(_UNTRUSTED_CODES)}). If your clients "
-                    "trust that CA, add its root certificate to this host's trust store"
-                )
+            lost_trust = describe_lost_trust(old, new)
+            if lost_trust:
+                return lost_trust
         return ""
 
     def find_dropped_redirect(self, outcome: NameOutcome) -> str:
@@ -138,6 +136,16 @@ class VisitComparer:
         """
         is_planned = outcome.was_covered and not outcome.after
         return is_planned and bool(self._before[outcome].leaves) and not self._after[outcome].leaves
+
+
+def describe_lost_trust(old: Verdict, new: Verdict) -> str:
+    """Return the loss if a certificate of an unknown CA, such as a staging CA, replaces a trusted certificate."""
+    if old.has(*_UNTRUSTED_CODES) or not new.has(VerdictCode.UNKNOWN_ROOT):
+        return ""
+    return (
+        f"the site loses its trusted certificate ({new.describe(_UNTRUSTED_CODES)}). If your clients "
+        "trust that CA, add its root certificate to this host's trust store"
+    )
 
 
 def describe_unrestored_visit(before: Visit, restored: Visit) -> str:

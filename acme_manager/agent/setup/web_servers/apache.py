@@ -159,7 +159,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
     lacks_module = (edits or change.previous) and "ssl_module" not in run_host_command([program, "-M"])
     module = _get_ssl_module_to_enable() if lacks_module else ""
-    return msgspec.structs.replace(change, edits=build_file_edits(replacements), module=module)
+    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), module=module)
 
 
 class _VirtualHostEditor(msgspec.Struct, frozen=True):

@@ -100,7 +100,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     replacements: list[Replacement] = []
     for edit in edits:
         replacements += _list_replacements(edit, bodies[edit.site], new)
-    return replace(change, edits=build_file_edits({CONFIG: replacements}))
+    return replace(change, edits=build_file_edits(files, {CONFIG: replacements}))
 
 
 def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterator[Replacement]:

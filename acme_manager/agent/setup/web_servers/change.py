@@ -70,13 +70,23 @@ def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
     return "".join(parts) + text[offset:]
 
 
-def build_file_edits(replacements_by_file: Mapping[Path, Iterable[Replacement]]) -> Sequence[ConfigFileEdit]:
+def build_file_edits(
+    files: ConfigFiles, replacements_by_file: Mapping[Path, Iterable[Replacement]]
+) -> Sequence[ConfigFileEdit]:
     """Return the edits that make these replacements, omitting files that are unchanged."""
     edits = []
     for path, replacements in replacements_by_file.items():
-        before = read_text_losslessly(path) if path.exists() else ""
+        before = files.read_text(path) if files.exists(path) else ""
         edits.append(ConfigFileEdit(path=path, before=before, after=apply_replacements(before, replacements)))
     return [edit for edit in edits if edit.after != edit.before]
+
+
+def merge_edits(edits: Iterable[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
+    """Return one edit for each file, with the effect of these consecutive edits."""
+    merged: dict[Path, ConfigFileEdit] = {}
+    for edit in edits:
+        merged[edit.path] = msgspec.structs.replace(merged.get(edit.path, edit), after=edit.after)
+    return list(merged.values())
 
 
 class PlannedConfigFiles(ConfigFiles):
@@ -84,7 +94,12 @@ class PlannedConfigFiles(ConfigFiles):
 
     def __init__(self, edits: Iterable[ConfigFileEdit] = ()) -> None:
         super().__init__()
-        self._texts = {edit.path: edit.after for edit in edits}
+        self.edits = list(edits)
+        self._texts = {edit.path: edit.after for edit in self.edits}
+
+    def exists(self, path: Path) -> bool:
+        """Return True if a file or folder exists, or is planned."""
+        return super().exists(path) or bool(self._texts.get(path))
 
     def read_text(self, path: Path) -> str:
         """Return a file's planned text."""
@@ -138,7 +153,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     test_command: Sequence[str]
     reload_command: Sequence[str]
     locate_main_file: Callable[[], Path]  # of the configuration that is edited, tested and reloaded
-    plan_edits: Callable[[ConfigFiles, NewCertificate], WebServerConfigChange]
+    plan_edits: Callable[[PlannedConfigFiles, NewCertificate], WebServerConfigChange]
     read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
     helper_programs: Sequence[str] = ()  # other programs that the commands run
@@ -161,14 +176,18 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
         return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
 
-    def plan_change(self, new: NewCertificate) -> WebServerConfigChange:
-        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError."""
-        self.require_safe_to_run(())
-        change = self.plan_edits(PlannedConfigFiles(), new)
+    def plan_change(self, new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit] = ()) -> WebServerConfigChange:
+        """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError.
+
+        The change builds on `earlier_edits`, which were planned for other certificates.
+        """
+        if not earlier_edits:
+            self.require_safe_to_run(())
+        change = self.plan_edits(PlannedConfigFiles(earlier_edits), new)
         for edit in change.edits:
             if is_generated_file(edit.before):
                 raise WebServerRefused(explain_generated_file(edit.path, edit.before))
-        outcomes = self.predict_outcomes(change.edits, new)
+        outcomes = self.predict_outcomes(change.edits, new, earlier_edits)
         served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
         if change.edits and not served:
             raise WebServerRefused(f"another site answers for {new.names[0]}, and hides the site of that name")
@@ -179,10 +198,14 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
             change, previous=previous, outcomes=outcomes, check=choose_local_address(addresses)
         )
 
-    def predict_outcomes(self, edits: Sequence[ConfigFileEdit], new: NewCertificate) -> Sequence[NameOutcome]:
+    def predict_outcomes(
+        self, edits: Sequence[ConfigFileEdit], new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit] = ()
+    ) -> Sequence[NameOutcome]:
         """Return what each name gets before and after some edits. Raises WebServerRefused and WebConfigUnreadable."""
-        before = self.read_listeners(PlannedConfigFiles(), new)
-        return compare_listeners(before, self.read_listeners(PlannedConfigFiles(edits), new), new.names)
+        before = self.read_listeners(PlannedConfigFiles(earlier_edits), new)
+        after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits]), new)
+        names = [name for certificate in (*new.earlier, new) for name in certificate.names]
+        return [outcome for outcome in compare_listeners(before, after, names) if outcome.name not in new.dropped_names]
 
     def _require_intended_outcomes(
         self, outcomes: Sequence[NameOutcome], new: NewCertificate, left_out: Collection[str]

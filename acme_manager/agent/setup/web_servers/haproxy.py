@@ -17,9 +17,8 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerConfigChange,
     WebServerDriver,
     WebServerRefused,
-    apply_replacements,
     build_file_edits,
-    read_text_losslessly,
+    merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, Listener, sort_by_client_preference
@@ -130,7 +129,7 @@ def _read_entries(files: ConfigFiles, bind: Directive, folder: Path, new: NewCer
         for line in list_lines:
             name, *filters = CRT_LIST_OPTIONS.sub(" ", " ".join(line.words)).split() if line else [str(place)]
             path = folder / name
-            for file in [path] if path == new.file else expand_crt_path(files, path):
+            for file in [path] if new.is_planned_file(path) else expand_crt_path(files, path):
                 yield _Entry(
                     certificate=new.read_certificate(file),
                     option=option,
@@ -165,7 +164,7 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
     return listeners
 
 
-def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
+def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     binds = _read_binds(files, new)
     targets = [bind for bind in binds if any(map(new.match, bind.names)) or any(map(bind.find_entries, new.names))]
     targets = targets or [bind for bind in binds if re.search(r":443(,|$)", bind.site.block.words[1])]
@@ -198,8 +197,9 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
             for path, replacement in _add_certificate(files, bind, reviewed, new):
                 replacements[path].append(replacement)
             previous += reviewed
-    edits = _add_precedence_filters(build_file_edits(replacements), new)
-    for before, after in zip(binds, _read_binds(PlannedConfigFiles(edits), new), strict=True):
+    edits = build_file_edits(files, replacements)
+    edits = merge_edits([*edits, *_plan_precedence_filters(PlannedConfigFiles([*files.edits, *edits]), new)])
+    for before, after in zip(binds, _read_binds(PlannedConfigFiles([*files.edits, *edits]), new), strict=True):
         _require_list_options_kept(before, after)
     return WebServerConfigChange(edits=edits, previous=previous, left_out=left_out)
 
@@ -240,7 +240,7 @@ def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCerti
         options = "".join(_SOCKET_OPTION.findall(" ".join(bind.words)))
         line = f"\n{margin}bind {','.join(f'{host}:{HTTPS_PORT}' for host in hosts)}{options} ssl crt {new.file}"
         replacements.append(Replacement(bind.end, bind.end, line))
-    return WebServerConfigChange(edits=build_file_edits({CONFIG: replacements}))
+    return WebServerConfigChange(edits=build_file_edits(files, {CONFIG: replacements}))
 
 
 def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence[SiteCertificate]:
@@ -280,13 +280,11 @@ def _add_certificate(
         yield CONFIG, Replacement(offset, offset, f" crt {new.file}")
 
 
-def _add_precedence_filters(edits: Sequence[ConfigFileEdit], new: NewCertificate) -> Sequence[ConfigFileEdit]:
-    """Extend the edits with SNI filters for the certificates that would hide a better certificate from clients.
+def _plan_precedence_filters(files: ConfigFiles, new: NewCertificate) -> Sequence[ConfigFileEdit]:
+    """Return the edits that add SNI filters to the certificates that would hide a better certificate from clients.
 
     HAProxy prefers an ECDSA wildcard to an RSA certificate for the exact name. Only a `crt-list` can have filters.
     """
-    files = PlannedConfigFiles(edits)
-    edits_by_path = {edit.path: edit for edit in edits}
     list_paths = (CONFIG.with_name(f"acme-manager-{number}.crt-list") for number in count(1))
     replacements = defaultdict(list)
     for bind in _read_binds(files, new):
@@ -297,15 +295,10 @@ def _add_precedence_filters(edits: Sequence[ConfigFileEdit], new: NewCertificate
                 words = [line.words[0].partition("[")[0], *entry.list_options, filters]
                 replacements[line.path].append(Replacement(line.start, line.end, " ".join(words)))
             else:
-                path = next(path for path in list_paths if not path.exists())
-                edits_by_path[path] = ConfigFileEdit(
-                    path=path, before="", after=f"{entry.certificate.path} {filters}\n"
-                )
+                path = next(path for path in list_paths if not files.exists(path))
+                replacements[path].append(Replacement(0, 0, f"{entry.certificate.path} {filters}\n"))
                 replacements[CONFIG].append(Replacement(entry.option.start, entry.option.end, f"crt-list {path}"))
-    for path, file_replacements in replacements.items():
-        after = apply_replacements(files.read_text(path), file_replacements)
-        edits_by_path[path] = ConfigFileEdit(path=path, before=read_text_losslessly(path), after=after)
-    return list(edits_by_path.values())
+    return build_file_edits(files, replacements)
 
 
 def _find_hiding_entries(bind: _Bind, new: NewCertificate) -> Iterator[tuple[_Entry, Collection[str]]]:

@@ -72,12 +72,18 @@ class NewCertificate:
     now: datetime | None = None
     installed_files: Collection[Path] = ()
     replaces_exact: bool = False
+    earlier: Sequence[NewCertificate] = ()  # that the same change installs
+    dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
     @property
     def file(self) -> Path:
         """The certificate file."""
         return Path(self.paths[0])
+
+    def is_planned_file(self, file: Path) -> bool:
+        """Return True if the change installs this certificate file."""
+        return any(file == certificate.file for certificate in (self, *self.earlier))
 
     def match(self, name: str) -> NameMatch:
         """Return how the new certificate matches a name."""
@@ -119,6 +125,8 @@ class NewCertificate:
     def _load_certificate(self, file: Path) -> SiteCertificate:
         if file == self.file or file in self.installed_files:
             return SiteCertificate(path=file, algorithm=self.algorithm, names=tuple(self.names), managed=True)
+        if self.earlier:  # has read most files already
+            return self.earlier[-1].read_certificate(file)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
         leaf = read_leaf_certificate(file)
         if leaf is None:
@@ -130,7 +138,7 @@ class NewCertificate:
         return SiteCertificate(
             path=file,
             algorithm=leaf.encryption.partition("-")[0],
-            names=tuple(map(str, leaf.names)),
+            names=tuple(name for name in map(str, leaf.names) if name not in self.dropped_names),
             expired=self.now is not None and leaf.not_after <= self.now,
             managed=managed,
             max_precedence=max_precedence,

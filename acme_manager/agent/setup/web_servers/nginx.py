@@ -168,7 +168,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     replacements = defaultdict(list)
     for site, text in texts.items():
         replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
-    return msgspec.structs.replace(change, edits=build_file_edits(replacements))
+    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements))
 
 
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:

@@ -46,8 +46,8 @@ class FakeComparison:
 
     losses = ()
 
-    def __init__(self, outcomes, *_, new_file, **_options):
-        self.confirmed = {outcome for outcome in outcomes if outcome.gets_file(new_file)}
+    def __init__(self, outcomes, *_, new_files, **_options):
+        self.confirmed = {outcome for outcome in outcomes if any(map(outcome.gets_file, new_files))}
 
     async def record_baseline(self):
         pass

@@ -52,7 +52,7 @@ async def test_dropped_redirect_to_https_is_a_loss_except_in_an_undo(
     monkeypatch.setattr(comparison, "read_configured_leaves", lambda _outcomes: {new_file: Mock()})
     monkeypatch.setattr(comparison, "CertificateJudge", Mock())
     monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", ())
-    sites = comparison.SiteComparison(plain_outcomes, (), Mock(), Mock(), new_file=None if is_undo else new_file)
+    sites = comparison.SiteComparison(plain_outcomes, (), Mock(), Mock(), new_files=[] if is_undo else [new_file])
     await sites.record_baseline()
     result = await sites.compare()
     assert bool(result.losses) == (not is_undo and not keeps_redirect)
