@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import functools
 import hashlib
+from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.versions.model import CaKind, IssuingCa
 from acme_manager.server.services.issuers.private_ca_roles import ROLES
 
@@ -46,6 +49,18 @@ def parse_ca_id(ca_id: str, issuer: str) -> IssuingCa:
     if role in ROLES:
         purposes = frozenset(purpose for purpose in ("server", "client") if ROLES[role][f"{purpose}_flag"])
     return IssuingCa(id=ca_id, issuer=issuer, authority=engine, kind=CaKind.PRIVATE, purposes=purposes)
+
+
+def is_leftover_from_staging(certificate: Certificate, find_ca: Callable[[str], IssuingCa | None]) -> bool:
+    """Return True if the server renews a certificate at once, because its issuer has left the staging CA."""
+    if _KIND_BY_HOST.get(certificate.ca) is not CaKind.STAGING:
+        return False
+    if certificate.renewer is not Renewer.SERVER or certificate.renewal_paused:
+        return False
+    if certificate.actual_issuer != certificate.next_issuer:  # a fallback could return the next staging certificate
+        return False
+    ca = find_ca(certificate.next_issuer)
+    return ca is not None and ca.kind is not CaKind.STAGING
 
 
 def derive_ca_id_from_download_url(url: str) -> str:

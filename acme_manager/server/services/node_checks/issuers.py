@@ -23,7 +23,7 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.server.issuance.vault_pki import PkiIssuer
 from acme_manager.server.services.certificate_store.store import CertificateStore
-from acme_manager.server.services.issuers.ca_identity import parse_ca_id
+from acme_manager.server.services.issuers.ca_identity import is_leftover_from_staging, parse_ca_id
 from acme_manager.server.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.state.state import ClusterState
@@ -218,7 +218,8 @@ class IssuerHealthChecker:
                 profiles[certificate.profile] += 1
             if certificate.actual_issuer == name:
                 if ca is not None and self._is_from_other_ca(certificate, ca):
-                    previous_ca_count += 1
+                    if not is_leftover_from_staging(certificate, self._issuers.find_ca):
+                        previous_ca_count += 1
                 elif newest is None or certificate.issued_at > newest.issued_at:
                     newest = certificate
         if newest is not None:

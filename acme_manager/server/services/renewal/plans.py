@@ -28,6 +28,8 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.domain.text.go_json import JsonFragments, encode_go_json
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.domain.versions.model import IssuingCa
+from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.state import ClusterState
 
@@ -96,16 +98,26 @@ class RenewalPlanner:
             inputs = self._inputs = _PlanningInputs(config, policy, directives)
         return inputs
 
+    def _find_ca(self, issuer: str) -> IssuingCa | None:
+        config = self._settings.issuers.get(issuer)
+        return identify_ca(config) if config else None
+
+    def _get_requirements(self, certificate: Certificate) -> RenewalRequirements:
+        requirements = self._state.directives.get_requirements(certificate)
+        if not requirements.force_reason and is_leftover_from_staging(certificate, self._find_ca):
+            return replace(requirements, force_reason="the issuer no longer uses the staging CA of this version")
+        return requirements
+
     def plan_renewal(self, certificate: Certificate, now: datetime) -> RenewalPlan | None:
         """Return when to renew a certificate; None if it has no expiry date, or its renewal is paused or on hold."""
-        return self._plan_with_requirements(certificate, self._state.directives.get_requirements(certificate), now)
+        return self._plan_with_requirements(certificate, self._get_requirements(certificate), now)
 
     def is_paused(self, certificate: Certificate) -> bool:
         """Return True if the renewal is paused, and nothing overrides the pause."""
         return certificate.renewal_paused and _is_pause_in_effect(
             certificate,
             self._state.get_renewal_state(certificate),
-            self._state.directives.get_requirements(certificate),
+            self._get_requirements(certificate),
         )
 
     def _plan_with_requirements(
@@ -134,7 +146,7 @@ class RenewalPlanner:
 
     def describe_renewal(self, certificate: Certificate) -> Mapping[str, Any]:
         """Return the `renewal` member of a certificate's metadata."""
-        requirements = self._state.directives.get_requirements(certificate)
+        requirements = self._get_requirements(certificate)
         planned = self._plan_with_requirements(certificate, requirements, self._clock.now())
         return _build_renewal_json(
             certificate,
@@ -179,7 +191,7 @@ class RenewalPlanner:
             entry = None
         if entry is not None and entry.inputs is inputs:
             return entry
-        requirements = self._state.directives.get_requirements(certificate)
+        requirements = self._get_requirements(certificate)
         configured = self.has_issuer(certificate, requirements)
         if entry is None or (entry.inputs.policy, entry.has_issuer, entry.requirements) != (
             inputs.policy,

@@ -141,7 +141,7 @@ class RenewalScheduler:
     _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
     _timer_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _scheduled_policy: RenewalPolicy | None = attrs.field(default=None, init=False)  # None: reschedule everything
-    _scheduled_issuers: frozenset[str] = attrs.field(default=frozenset(), init=False)
+    _scheduled_issuers: Mapping[str, str] = attrs.field(factory=dict, init=False)  # directory URLs by name
     _last_summary_at: datetime = attrs.field(init=False)
     _clock_steps: ClockJumpDetector = attrs.field(factory=ClockJumpDetector, init=False)
     _discarded_failure_count: int = attrs.field(default=0, init=False)  # future-dated, since the last run
@@ -178,8 +178,9 @@ class RenewalScheduler:
         if self._clock_steps.measure_jump(now.timestamp(), trio.current_time()):
             self._reset_schedule()
             self._ari.reset_schedule()
-        if self._plans.policy is not self._scheduled_policy or self._settings.issuers.keys() != self._scheduled_issuers:
-            self._scheduled_issuers = frozenset(self._settings.issuers)
+        issuers = {name: issuer.ca_dir_url for name, issuer in self._settings.issuers.items()}
+        if self._plans.policy is not self._scheduled_policy or issuers != self._scheduled_issuers:
+            self._scheduled_issuers = issuers
             self._scheduled_policy = self._plans.policy
             self._keys_to_reschedule.add_all(self._state.certificates.keys())
         await _process_with_checkpoints(self._keys_to_reschedule.drain(), self._schedule_certificate)
