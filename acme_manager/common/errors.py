@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import ClassVar
 
 import msgspec
 
@@ -21,7 +20,7 @@ class AcmeManagerError(Exception):
     retry_after: float | None = None
     """The seconds after which another attempt may succeed, if that is known."""
 
-    runbook_key: ClassVar[str] = ""
+    runbook_key: str = ""
     """The runbook entry for this error, if it is more specific than the entry for its cause."""
 
 

@@ -157,6 +157,11 @@ def is_paused_names_problem(problem: errors.AcmeProblemDocument | None) -> bool:
     return problem is not None and _UNPAUSE_URL.search(problem.detail) is not None
 
 
+def is_connection_problem(problem: errors.AcmeProblemDocument | None) -> bool:
+    """Return True if the CA could not connect to any of the names that have failed validation."""
+    return problem is not None and all(leaf.code in {"connection", "tls"} for leaf in _iter_leaf_problems(problem))
+
+
 def _determine_cause_and_recovery(error: errors.AcmeManagerError) -> tuple[str, FailureRecovery]:
     match error:
         case errors.IssuanceFailed():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address
 
+import attrs
 import httpx
 import trio
 
@@ -12,6 +14,7 @@ from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
 _PROBE_TOKEN = "is-this-acme-manager"  # no CA issues it, so every node answers with its own not-found error  # noqa: S105 not a secret
@@ -19,11 +22,41 @@ _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
 _MAX_ADDRESSES = 4
 _MAX_REDIRECTS = 5
 _MAX_RESPONSE_BYTES = 64 * 1024
+_MAX_DISPLAYED_PATH_CHARACTERS = 100
+_GATEWAY_ERRORS = frozenset({502, 503, 504})
 
 EXTERNAL_REDIRECT = "redirects the challenge request to "
 
-ReachabilityResult = tuple[bool | None, str]
-"""Whether this server answered, or None if the probe was inconclusive, and a description of the result."""
+
+class Http01Fault(enum.StrEnum):
+    """Why a challenge request does not reach this server. Each value is the key of the runbook entry with the fix."""
+
+    NO_ROUTE = "no challenge route"
+    REDIRECTED = "challenge redirected"
+    ROUTE_FAILS = "challenge route fails"
+    UNREACHABLE = "port 80 unreachable"
+
+
+@attrs.frozen
+class ReachabilityResult:
+    """The result of a probe. `ok` is None if the CA may get another result, for example on its own network path."""
+
+    ok: bool | None
+    detail: str
+    fault: Http01Fault | None = None
+    final_url: str = ""  # of a probe that has not reached this server
+
+    @property
+    def remedy(self) -> str:
+        """The one fix that applies; empty after a success."""
+        if self.fault:
+            advice = get_runbook_entry(self.fault).advice
+            return advice[0].lower() + advice[1:].removesuffix(".")
+        if self.ok:
+            return ""
+        return f'request that URL from outside your network: the answer must be "{ChallengeNotFound(_PROBE_TOKEN)}"'
+
+
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
 
 
@@ -33,16 +66,25 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
     The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
     """
     results = await map_concurrently(lambda address: _probe_http01_address(domain, address), addresses[:_MAX_ADDRESSES])
-    return next(result for verdict in (False, True, None) for result in results if result[0] is verdict)
+    return next(result for verdict in (False, True, None) for result in results if result.ok is verdict)
 
 
 async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult:
     parsed_address = ip_address(address)
     if parsed_address.is_link_local or parsed_address.is_multicast or parsed_address.is_unspecified:
-        return None, f"a CA can't connect to the address {address}"
+        return ReachabilityResult(None, f"a CA can't connect to the address {address}", Http01Fault.UNREACHABLE)
     host = f"[{domain}]" if ":" in domain else domain
     url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{_PROBE_TOKEN}")
     connections = HttpConnectionPool(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
+    is_redirected = False
+
+    def describe_failure(ok: bool | None, detail: str, fault: Http01Fault) -> ReachabilityResult:
+        if is_redirected:
+            detail = f"after a redirect to port {443 if url.scheme == 'https' else 80}, {detail}"
+            if fault is not Http01Fault.ROUTE_FAILS:
+                fault = Http01Fault.REDIRECTED
+        return ReachabilityResult(ok, detail, fault, _format_url(url))
+
     with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
         try:
             for _ in range(_MAX_REDIRECTS):
@@ -53,15 +95,25 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                 body = await read_response_body(response, _MAX_RESPONSE_BYTES)
                 if not response.has_redirect_location:
                     if str(ChallengeNotFound(_PROBE_TOKEN)).encode() in (body or b""):
-                        return True, f"{address} reaches this server"
-                    return False, (
-                        f"{address} reaches a different server, which answers with status {response.status_code}"
-                    )
+                        return ReachabilityResult(True, f"{address} reaches this server")
+                    status = response.status_code
+                    detail = f"{address} reaches a different server, which answers with status {status}"
+                    fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
+                    return describe_failure(False, detail, fault)
                 url = url.join(response.headers["location"])
                 # A CA would follow the redirect, but this probe does not.
                 if url.host != domain or url.port is not None:
-                    return None, (f"{address} {EXTERNAL_REDIRECT}{url.scheme}://{url.netloc.decode('ascii')}")
+                    detail = f"{address} {EXTERNAL_REDIRECT}{url.scheme}://{url.netloc.decode('ascii')}"
+                    return ReachabilityResult(None, detail, final_url=_format_url(url))
+                is_redirected = True
         except (httpx.TransportError, httpx.InvalidURL) as error:
-            return None, f"this server can't connect to {address}: {error}"
-        return False, f"{address} redirects the challenge request too many times"
-    return None, f"{address} does not answer requests from this server"
+            return describe_failure(None, f"this server can't connect to {address}: {error}", Http01Fault.UNREACHABLE)
+        detail = f"{address} redirects the challenge request too many times"
+        return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(url))
+    return describe_failure(None, f"{address} does not answer requests from this server", Http01Fault.UNREACHABLE)
+
+
+def _format_url(url: httpx.URL) -> str:
+    """Return a URL for display, without the credentials and the query that a redirect may contain."""
+    path = url.raw_path.partition(b"?")[0].decode("ascii")
+    return f"{url.scheme}://{url.netloc.decode('ascii')}{path[:_MAX_DISPLAYED_PATH_CHARACTERS]}"

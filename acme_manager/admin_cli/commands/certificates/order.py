@@ -354,7 +354,21 @@ def _renew(session: Session, reference: CertificateRef, *, dry_run: bool, allow_
             body={**reference.body, "allow_in_use": True} if is_confirmed else reference.body,
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
-    return _print_order_result(session, response, "Renewed")
+    exit_code = _print_order_result(session, response, "Renewed")
+    if exit_code == ExitCode.SUCCESS and not session.json and _has_reused_validation(client, reference):
+        test_command = format_command("certificate", "renew", format_id(reference.id), "--dry-run")
+        print_note(f"The CA reused an earlier validation, so the challenge was not tested. To test it: {test_command}")
+    return exit_code
+
+
+def _has_reused_validation(client: ApiClient, reference: CertificateRef) -> bool:
+    with suppress(CliError):  # the token may be unable to read
+        attempts = client.get("/certificate/attempts", reference.query)
+        steps = {step["step"] for attempt in attempts[:1] for step in attempt["steps"]}
+        if "validated" in steps and "challenge presented" not in steps:
+            challenge: str = client.get("/certificates/details", reference.query)["challenge"]
+            return challenge.startswith(("http:", "dns:"))
+    return False
 
 
 @command("cancel-order", examples="acme-manager certificate cancel-order www.example.com")

@@ -14,6 +14,7 @@ from acme_manager.common.errors import (
     LEADER_LOG_HINT,
     AcmeManagerError,
     CertificateRejected,
+    DomainValidationFailed,
     HookFailed,
     IssuanceTimedOut,
     OrderRejectedByHook,
@@ -38,6 +39,7 @@ from acme_manager.server.services.orders.acceptance import AcceptedChain
 from acme_manager.server.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import CertificateSpool
+from acme_manager.server.services.preflight.diagnosis import add_http01_diagnosis
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 MAX_CONFIRMATION_AGE_SECONDS = 0.25  # a new leader needs longer to start, and the lease is checked anyway
@@ -102,9 +104,12 @@ class CaOrderRunner:
                         )
             except (Unavailable, IssuanceTimedOut):
                 raise  # the order may still succeed, perhaps with the next leader: its record stays
-            except AcmeManagerError:
+            except AcmeManagerError as error:
                 with trio.move_on_after(RECORD_DELETE_TIMEOUT_SECONDS, shield=True):
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
+                if isinstance(error, DomainValidationFailed):
+                    await slot.aclose()  # noqa: ASYNC120 other orders must not wait for the diagnosis
+                    await add_http01_diagnosis(self.deps, ordered, error)  # noqa: ASYNC120 the order has ended
                 raise
 
     async def _wait_for_dns(

@@ -38,7 +38,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.solver import DnsSolverFactory
-from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, ReachabilityCheck, check_http01_reachability
+from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
@@ -134,10 +134,18 @@ class SkippedChallengeMonitor:
         with trio.move_on_after(_CHALLENGE_CHECK_TIMEOUT_SECONDS):
             try:
                 ordered = replace(certificate, issuer=certificate.next_issuer)
-                results = await check_challenge_setup(ordered, ordered.identifiers, self.deps.issuers, self.dns)
+                results = await check_challenge_setup(
+                    ordered,
+                    ordered.identifiers,
+                    self.deps.issuers,
+                    self.dns,
+                    probe_http01=self.deps.context.probe_http01,
+                )
             except AcmeManagerError as error:
                 _log.debug("challenge not checked", key=key, error=str(error))
-        reason = "; ".join(result.detail for result in results if result.ok is False)
+        reason = "; ".join(
+            ": ".join(filter(None, (result.detail, result.remedy))) for result in results if result.ok is False
+        )
         if reason and self._logged_errors.get(key) != reason:
             _log.warning(
                 "the next domain validation of this certificate will fail; the last order only succeeded because the "
@@ -173,7 +181,7 @@ class PreflightChecker:
     limits: LimitServices
     revoked: RevokedSerials
     authorization: CertificateAuthorizer
-    probe_http01: ReachabilityCheck = check_http01_reachability
+    probe_http01: ReachabilityCheck
 
     async def check_request(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
         """Return the results of all checks of a request, in a fixed order. Errors are returned as results too."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from itertools import chain
@@ -10,6 +10,7 @@ from itertools import chain
 import dns.rdtypes.ANY.CAA
 import trio
 from dns.rdatatype import AAAA, CAA, A
+from msgspec.structs import replace
 
 from acme_manager.common.config.http_stores import BUILTIN_RESPONDERS
 from acme_manager.common.errors import DnsFailed, InputRejected, InvalidRequest
@@ -127,17 +128,6 @@ def _convert_caa_rdata(data: object) -> CaaRecord:
     return CaaRecord(flags=data.flags, tag=data.tag.decode("ascii"), value=data.value.decode("latin-1"))
 
 
-_REMEDY_BY_PROBE_RESULT = {
-    True: "",
-    False: (
-        "configure the web server at that address to proxy /.well-known/acme-challenge/ to ACME Manager "
-        "(see HTTP-01 in the manual)"
-    ),
-    None: (
-        "test each name from outside your network. For example, http://{host}/.well-known/acme-challenge/x must "
-        "answer \"challenge id 'x' not found\""
-    ),
-}
 _PRIVATE_NETWORKS = tuple(
     ip_network(network)
     for network in (
@@ -166,6 +156,7 @@ async def check_challenge_addresses(
     With `probe_http01`, also check that this server answers at these addresses.
     """
     port = 443 if method == "tls-alpn-01" else 80
+    final_urls: dict[str, str] = {}  # by name
 
     async def check_addresses_of_name(identifier: Identifier) -> tuple[str, PreflightResult]:
         name = identifier.value
@@ -205,14 +196,24 @@ async def check_challenge_addresses(
     async def probe_addresses(name: str, addresses: Sequence[str], detail: str) -> PreflightResult:
         if probe_http01 is None:
             return PreflightResult(check=method, ok=True, detail=detail)
-        ok, outcome = await probe_http01(name, addresses)
-        example = next(iter(identifiers)).value  # the same for all names, so that equal results are merged
-        remedy = _REMEDY_BY_PROBE_RESULT[ok].format(host=f"[{example}]" if ":" in example else example)
-        return PreflightResult(check=method, ok=ok, detail=f"{detail}; {outcome}", remedy=remedy)
+        probed = await probe_http01(name, addresses)
+        final_urls[name] = probed.final_url
+        return PreflightResult(check=method, ok=probed.ok, detail=f"{detail}; {probed.detail}", remedy=probed.remedy)
 
-    return merge_results_by_name(
-        await map_concurrently(check_addresses_of_name, list(identifiers), max_concurrency=_MAX_CONCURRENT_LOOKUPS)
+    results = await map_concurrently(
+        check_addresses_of_name, list(identifiers), max_concurrency=_MAX_CONCURRENT_LOOKUPS
     )
+    return merge_results_by_name(_add_final_urls(results, final_urls))
+
+
+def _add_final_urls(
+    results: Sequence[tuple[str, PreflightResult]], final_urls: Mapping[str, str]
+) -> Iterator[tuple[str, PreflightResult]]:
+    """Yield the results with their final URLs. Equal results get the first name's URL, so that they can be merged."""
+    first_urls: dict[PreflightResult, str] = {}
+    for name, result in results:
+        url = first_urls.setdefault(result, final_urls.get(name, ""))
+        yield name, replace(result, detail=f"{result.detail} (final URL: {url})") if url else result
 
 
 async def _is_public_ca(issuer: IssuerMetadataCache | None) -> bool:

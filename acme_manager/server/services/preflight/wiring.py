@@ -22,4 +22,11 @@ def build_preflight_checker(
     deps.tasks.on_leader.add_periodic_worker(
         _SKIPPED_CHALLENGE_INTERVAL_SECONDS, "challenges ahead", monitor.check_skipped_challenges
     )
-    return PreflightChecker(deps=deps, dns=dns, limits=limits, revoked=revoked, authorization=authorization)
+    return PreflightChecker(
+        deps=deps,
+        dns=dns,
+        limits=limits,
+        revoked=revoked,
+        authorization=authorization,
+        probe_http01=deps.context.probe_http01,
+    )

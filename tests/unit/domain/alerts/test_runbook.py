@@ -37,6 +37,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/server/services/alerts/rules/test_host_problems.py",
     "unit/server/services/alerts/health/test_crl_expiry.py",
     "unit/admin_cli/commands/certificates/test_rejected_certificates.py",
+    "unit/server/services/preflight/test_diagnosis.py",
     "unit/server/services/dane/test_tlsa_monitor.py",
     "unit/server/services/endpoints/test_checks.py",
     "integration/alerts/test_runbook_advice.py",

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.server.http01.reachability import check_http01_reachability
+from acme_manager.server.http01.reachability import Http01Fault, check_http01_reachability
 from tests.support.loopback_address import ADDRESS, reserve_address
 
 NAME = "www.example.test"
@@ -66,19 +66,42 @@ async def test_result_describes_the_responding_server(
     status: str, body: str, headers: tuple[str], ok: bool | None, expected_text: str
 ) -> None:
     async with web_server(status, body, *headers) as requests:
-        reachable, detail = await check_http01_reachability(NAME, [ADDRESS])
-    assert (reachable, expected_text in detail, ADDRESS in detail) == (ok, True, True), detail
+        result = await check_http01_reachability(NAME, [ADDRESS])
+    assert (result.ok, expected_text in result.detail, ADDRESS in result.detail) == (ok, True, True), result
     assert requests[0].startswith(f"GET /.well-known/acme-challenge/is-this-acme-manager HTTP/1.1\r\nHost: {NAME}\r\n")
 
 
 @needs_root
 async def test_one_wrong_server_fails_the_check_and_no_response_is_inconclusive() -> None:
     async with web_server("404 Not Found", "nginx"):
-        assert (await check_http01_reachability(NAME, [f"{ADDRESS.rpartition('.')[0]}.250", ADDRESS]))[0] is False
-    assert (await check_http01_reachability(NAME, [ADDRESS]))[0] is None
+        assert (await check_http01_reachability(NAME, [f"{ADDRESS.rpartition('.')[0]}.250", ADDRESS])).ok is False
+    assert (await check_http01_reachability(NAME, [ADDRESS])).ok is None
 
 
 async def test_link_local_address_is_not_probed(monkeypatch: pytest.MonkeyPatch) -> None:
     # Any probe would fail before connecting.
     monkeypatch.setattr("acme_manager.server.http01.reachability.HttpConnectionPool", None)
-    assert await check_http01_reachability(NAME, ["fe80::1"]) == (None, "a CA can't connect to the address fe80::1")
+    result = await check_http01_reachability(NAME, ["fe80::1"])
+    assert (result.ok, result.detail) == (None, "a CA can't connect to the address fe80::1")
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("status", "location", "fault"),
+    [
+        ("404 Not Found", "", Http01Fault.NO_ROUTE),
+        ("502 Bad Gateway", "", Http01Fault.ROUTE_FAILS),
+        ("301 Moved", f"https://{NAME}/login", Http01Fault.REDIRECTED),
+        ("301 Moved", "https://www.elsewhere.test/login", None),
+    ],
+)
+async def test_failure_has_the_final_url_and_one_fix(status, location, fault):
+    async with web_server(status, "", f"Location: {location}?session=secret"):
+        result = await check_http01_reachability(NAME, [ADDRESS])
+    assert result.fault is fault
+    assert result.final_url == (location or f"http://{NAME}/.well-known/acme-challenge/is-this-acme-manager")
+    assert "CNAME" not in result.remedy
+
+
+async def test_closed_port_suggests_cname_delegation():
+    assert "CNAME delegation" in (await check_http01_reachability(NAME, [ADDRESS])).remedy

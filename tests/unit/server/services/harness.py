@@ -26,6 +26,7 @@ from acme_manager.server.acme_server.clients import AcmeClientRegistry
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.http01.reachability import Http01Fault, ReachabilityResult
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
@@ -110,11 +111,11 @@ def unreachable_dns(**options: Any) -> DnsSolverFactory:
     return DnsSolverFactory(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
 
 
-async def fake_http01_probe(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
+async def fake_http01_probe(name: str, addresses: Sequence[str]) -> ReachabilityResult:
     """Simulate the HTTP-01 probe without contacting any address."""
-    return (
-        (False, "it leads to another one") if "elsewhere" in name else (True, f"{addresses[-1]} leads to this server")
-    )
+    if "elsewhere" in name:
+        return ReachabilityResult(False, "it leads to another one", Http01Fault.NO_ROUTE)
+    return ReachabilityResult(True, f"{addresses[-1]} leads to this server")
 
 
 async def always_healthy() -> None:
@@ -262,6 +263,7 @@ def make_memory_deps(
         hangup=WakeupEvent(),
         issuers_changed=WakeupEvent(),
         is_usable_apprise_url=_is_usable_apprise_url,
+        probe_http01=fake_http01_probe,
     )
     return make_node_deps(context, storage, cluster, state, issuers, solvers)
 
@@ -310,9 +312,7 @@ async def open_harness(
 
     made.services.issuer_settings.store.components.append(ConfigSubscriber(open_stored_issuers))
     made.services.health.checker.rollout_error = None  # a real node clears it when it has joined its cluster
-    services = attrs.evolve(
-        made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)
-    )
+    services = made.services
     with base.tasks.subscribed():
         harness = Harness(
             base=base,

@@ -14,6 +14,7 @@ from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.http01 import reachability
+from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
@@ -48,8 +49,10 @@ async def open_site():
 async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface, port_80, dns_works, expected):
     async def probe(_name, _addresses):
         if port_80 == "redirected":
-            return None, reachability.EXTERNAL_REDIRECT
-        return (True, "reached") if port_80 == "open" else (None, "connection refused")
+            return ReachabilityResult(None, reachability.EXTERNAL_REDIRECT)
+        return (
+            ReachabilityResult(True, "reached") if port_80 == "open" else ReachabilityResult(None, "connection refused")
+        )
 
     async def check_provider(*_):
         return [PreflightResult(check="dns-01", ok=dns_works, detail="the provider's answer")]

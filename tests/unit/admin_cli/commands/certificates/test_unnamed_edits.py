@@ -12,6 +12,7 @@ from acme_manager.common.errors import InvalidRequest, NameNotAllowed
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.server.http01.reachability import ReachabilityResult
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.support.expected_errors import raises_invalid_field
@@ -147,7 +148,7 @@ async def test_name_follows_the_domain_back_only_after_a_question(monkeypatch):
 
 
 def close_port_80_and_add_credentials(site, monkeypatch):
-    probe = mock.AsyncMock(return_value=(None, "connection refused"))
+    probe = mock.AsyncMock(return_value=ReachabilityResult(None, "connection refused"))
     object.__setattr__(site.api.services.preflight, "probe_http01", probe)
     check = mock.AsyncMock(return_value=[PreflightResult(check="dns-01", ok=True, detail="works")])
     monkeypatch.setattr("acme_manager.server.services.preflight.dns.check_dns01_prerequisites", check)

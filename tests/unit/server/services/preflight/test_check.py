@@ -28,6 +28,7 @@ from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.providers import DnsProviderWithTiming
 from acme_manager.server.dns.solver import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import ProviderFactory
+from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.preflight.check import PreflightChecker, SkippedChallengeMonitor
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
@@ -311,13 +312,14 @@ async def test_http_01_shows_the_addresses_that_the_ca_will_contact(preflight_se
     ]
 
 
-async def test_advice_for_an_inconclusive_probe_has_a_real_url(preflight_setup: PreflightSetup) -> None:
-    async def probe(*_arguments: object) -> tuple[None, str]:
-        return None, "no answer"
+async def test_equal_probe_results_are_merged_with_one_final_url():
+    async def probe(name, _addresses):
+        return ReachabilityResult(None, "no answer", final_url=f"http://{name}/x")
 
-    names = [parse_identifier("example.com", "domain")]
-    (result,) = await check_challenge_addresses(preflight_setup.lookup, names, "http-01", None, probe)
-    assert "http://example.com/.well-known/" in result.remedy
+    lookup = MemoryLookup({"a.example.com A": ["192.0.2.1"], "b.example.com A": ["192.0.2.1"]}, ["example.com"])
+    names = [parse_identifier("a.example.com"), parse_identifier("b.example.com")]
+    (result,) = await check_challenge_addresses(lookup, names, "http-01", None, probe)
+    assert result.detail.endswith("no answer (final URL: http://a.example.com/x)")
 
 
 async def test_missing_address_is_reported_at_the_cname_target(preflight_setup: PreflightSetup) -> None:
