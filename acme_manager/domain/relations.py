@@ -107,7 +107,7 @@ CERTIFICATE_REFERENCES: References[Certificate] = {
     Relation.CERTIFICATE_SIGNED_BY_ISSUER: lambda _key, certificate: [certificate.actual_issuer],
 }
 TOKEN_REFERENCES: References[Token] = {
-    Relation.HOST_ENROLLED_WITH_TOKEN: lambda key, token: [key] if token.host else [],
+    Relation.HOST_ENROLLED_WITH_TOKEN: lambda key, token: [key] if token.rules.is_enrolled else [],
     Relation.TOKEN_BOUND_TO_CERTIFICATE: (  # by key and by UID
         lambda _key, token: (name for binding in token.bindings for name in (binding.key, binding.uid))
     ),

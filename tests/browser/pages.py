@@ -11,6 +11,7 @@ import httpx
 from playwright.sync_api import ViewportSize, expect
 from quart import Quart
 
+from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from acme_manager.server.web.routes import UI_BLUEPRINTS
 from tests.browser.browser_user import PHONE, BrowserUser
@@ -69,6 +70,13 @@ class SampleData:
     given_approval_id: str
 
 
+async def enroll_spare_host(admin: httpx.AsyncClient, owner: str, **certificate: str) -> str:
+    """Enroll a host that never reports, and return the ID of its token."""
+    command = (await admin.post(f"/api/v1/enrollments?owner={owner}", json=certificate)).raise_for_status().json()
+    enrolled = await admin.post("/api/v1/invitation/host", json={"code": command["enrollment_token"], "host": "spare"})
+    return decode_bearer_token(enrolled.raise_for_status().json()["token"])[0]
+
+
 async def create_sample_data(stage: Stage) -> SampleData:
     """Create a certificate, a failed request, a token that expires soon, a bulk operation and two approval requests."""
     request_body = {
@@ -96,8 +104,7 @@ async def create_sample_data(stage: Stage) -> SampleData:
     async with stage.node.anonymous(**AS_ADMINISTRATOR) as client:
         token: dict[str, Any] = {"username": "bob", "scope": ["read"], "duration": "5d", "domains": ["*.example.test"]}
         created = (await client.post("/api/v1/token", json=token)).raise_for_status().json()
-        machine = {"username": "bob", "scope": ["read"], "purpose": "host spare", "domains": ["*.example.test"]}
-        let_in = (await client.post("/api/v1/token", json=machine)).raise_for_status().json()
+        machine_id = await enroll_spare_host(client, "alice", issuer="pebble", domain=SHOP["domain"])
         operation = await client.post("/api/v1/operations/replace", json={"owners": ["alice"]})
         assert operation.status_code == httpx.codes.ACCEPTED, operation.text
         (await client.put("/api/v1/team/pay", json={"protected_names": [PROTECTED, _APPROVED]})).raise_for_status()
@@ -114,7 +121,7 @@ async def create_sample_data(stage: Stage) -> SampleData:
         (await client.post(f"/api/v1/approvals/{approval_ids[_APPROVED]}/approve")).raise_for_status()
     return SampleData(
         token_id=created["id"],
-        machine_id=let_in["id"],
+        machine_id=machine_id,
         pending_approval_id=approval_ids[PROTECTED],
         given_approval_id=approval_ids[_APPROVED],
     )

@@ -400,8 +400,8 @@ def remove_host(
 
 def _are_enrollment_tokens(client: ApiClient, token_ids: list[str]) -> bool:
     """Return True if there are tokens, and all are from install commands. A removal can't revoke other tokens."""
-    purposes = [client.get(build_path("token", token_id)).get("purpose", "") for token_id in token_ids]
-    return bool(purposes) and all(purpose.startswith("host ") for purpose in purposes)
+    usages = [client.get(build_path("token", token_id, "usage")) for token_id in token_ids]
+    return bool(usages) and all(usage.get("enrolled_host") for usage in usages)
 
 
 def _list_unrevoked_token_ids(client: ApiClient, host: JsonObject) -> list[str]:

@@ -49,6 +49,11 @@ class CredentialOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         """Return the origin of what a member of a team creates."""
         return cls(role=CreatorRole.MEMBER, creator=SSO_ACTOR_PREFIX + sso_user, sso_user=sso_user, team=team)
 
+    @property
+    def is_install_command(self) -> bool:
+        """Whether an install command has delivered the secret, so that no person has seen the secret."""
+        return self.parent.startswith(INSTALL_COMMAND_PARENT)
+
     def with_creator_of(self, successor: CredentialOrigin) -> CredentialOrigin:
         """Return the origin after a hand-over. The role stays, so that the credential gains no rights."""
         return msgspec.structs.replace(self, creator=successor.creator, sso_user=successor.sso_user)

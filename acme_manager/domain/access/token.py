@@ -23,6 +23,7 @@ import msgspec
 from acme_manager.common.errors import NotAuthenticated, SecretSuperseded, TokenExpired
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
+from acme_manager.domain.access.holder import HOLDER_RULES, HolderRules, TokenHolder, derive_holder
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.certificates.identity import derive_uid
@@ -66,13 +67,6 @@ FULL_ACCESS_SCOPES = (Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE)
 """The scopes that together grant all permissions."""
 COMBINABLE_SCOPES = (*FULL_ACCESS_SCOPES, Scope.REPORT)
 """The scopes that one token can have together, and that people can have."""
-
-
-class MachineKind(enum.StrEnum):
-    """The kind of program that a machine token was created for. By default, a machine token does not expire."""
-
-    AGENT = "agent"  # rotates its secret (agent_secret.py)
-    ACME_CLIENT = "acme-client"
 
 
 @attrs.frozen(kw_only=True)
@@ -152,7 +146,7 @@ class Token:
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
     stored_provenance: TokenProvenance | None = None
-    machine: str = ""  # a MachineKind; empty for an ordinary API token
+    machine: str = ""  # a MachineKind, or empty; decisions use `holder` and `rules`
 
     @property
     def provenance(self) -> TokenProvenance:
@@ -170,19 +164,19 @@ class Token:
         return self.origin.creator
 
     @property
-    def host(self) -> str:
-        """The name of the host that the token was created for; empty if it is not a host token."""
-        return self.stored_provenance.host if self.stored_provenance else parse_host_purpose(self.purpose)
+    def holder(self) -> TokenHolder:
+        """The kind of program that the token was created for."""
+        return derive_holder(self.machine, _decode_enrolled_host(self))
 
     @property
-    def was_issued_to_host(self) -> bool:
-        """Whether the secret went directly to a host that ran an install command, and was shown to nobody."""
-        return self.origin.parent.startswith(INSTALL_COMMAND_PARENT)
+    def rules(self) -> HolderRules:
+        """The rules for the token's holder."""
+        return HOLDER_RULES[self.holder]
 
     @property
-    def is_for_agent(self) -> bool:
-        """Whether the token was created for an agent, also by a release without machine tokens."""
-        return self.machine == MachineKind.AGENT or bool(self.host)
+    def enrolled_host(self) -> str:
+        """The name under which the holder was enrolled; empty if the holder is not enrolled."""
+        return _decode_enrolled_host(self) if self.rules.is_enrolled else ""
 
     @property
     def actor_label(self) -> str:
@@ -229,6 +223,11 @@ class Token:
     def only_installs(self) -> bool:
         """Whether the token can neither request nor change any certificate, whatever its scopes are."""
         return self.has_read_only_bindings and not self.domains
+
+    @property
+    def is_limited_to_bindings(self) -> bool:
+        """Whether the token covers only chosen certificates, and no names."""
+        return self.has_copied_patterns or self.only_installs
 
     @property
     def implies_all_names(self) -> bool:
@@ -326,23 +325,28 @@ def parse_member_purpose(purpose: str) -> str:
     return purpose.rpartition(_CREATOR_PREFIX)[2] if _CREATOR_PREFIX in purpose else ""
 
 
-def parse_host_purpose(purpose: str) -> str:
-    """Return the host that a purpose names; empty if it names none."""
-    return purpose.removeprefix(HOST_PURPOSE_PREFIX) if purpose.startswith(HOST_PURPOSE_PREFIX) else ""
+def _decode_enrolled_host(token: Token) -> str:
+    """Return the host in a token's record. Before format 20, only the purpose named the host."""
+    if token.is_view_only:  # up to release 0.4.0, a description that started with "host " was stored as a host
+        return ""
+    if token.stored_provenance is not None:
+        return token.stored_provenance.host
+    return token.purpose.removeprefix(HOST_PURPOSE_PREFIX) if token.purpose.startswith(HOST_PURPOSE_PREFIX) else ""
 
 
 def _infer_legacy_provenance(token: Token) -> TokenProvenance:
     """Read a record from before format 20, which marks the tokens of members and of hosts only in the purpose."""
     member = parse_member_purpose(token.purpose)
+    host = _decode_enrolled_host(token)
     if not member:
         origin = CredentialOrigin.for_administrator(token.created_by)
-        if token.host and token.certificates:
+        if host and token.certificates:
             origin = origin.with_parent(INSTALL_COMMAND_PARENT)
-        return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=token.host)
+        return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=host)
     origin = CredentialOrigin.for_member(member, token.username)
     if token.created_by not in {"", origin.creator}:  # an administrator has rotated the member's token
         origin = CredentialOrigin.for_administrator(token.created_by)
-    return TokenProvenance(origin=origin, host=token.host)
+    return TokenProvenance(origin=origin, host=host)
 
 
 def remove_issuer_grants(token: Token) -> Token:

@@ -187,7 +187,7 @@ async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyRe
 
 def _reject_lasting_access_for_member(token: Token, member: Viewer) -> None:
     """Raise AccessDenied if a machine token would give the member an ACME account that the team may not create."""
-    is_lasting = bool(token.machine) and token.expires == NEVER_EXPIRES
+    is_lasting = token.rules.is_lasting and token.expires == NEVER_EXPIRES
     if is_lasting and not current_services().access.tokens.lifetimes.may_create_lasting(token.username, member.origin):
         raise AccessDenied(
             "this token never expires, so only an administrator can get its EAB credentials. Select 'New ACME client' "

@@ -218,7 +218,7 @@ def _authenticate_caller() -> Token | None:
         require_api_key(is_dry_run=True)
         return None
     token = require_token()
-    if token.has_copied_patterns or token.only_installs:
+    if token.is_limited_to_bindings:
         raise AccessDenied(
             "the token of a host, or for chosen certificates, can't check declarations: use another token"
         )

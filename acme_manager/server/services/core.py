@@ -23,6 +23,7 @@ from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.holders import MonitoredEndpoints
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
@@ -68,6 +69,7 @@ class CoreServices:
     limits: LimitServices
     offboarded_users: OffboardedUsers
     restore_reviews: RestoreReviews
+    token_users: TokenUsers
     tokens: Tokens
 
 
@@ -82,6 +84,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     limits = build_limit_services(deps, activity.progress)
     offboarded_users = OffboardedUsers(deps)
     tokens = Tokens(deps, owners, offboarded_users)
+    token_users = TokenUsers(deps=deps, reports=host_reports)
     restore_reviews = RestoreReviews(deps, activity.fetches)
     host_token_binder = _build_host_token_binder(deps, tokens, audit)
 
@@ -110,6 +113,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         owners=owners,
         restore_reviews=restore_reviews,
         reports=host_reports,
+        token_users=token_users,
         token_binder=host_token_binder,
         approvals=ports.approvals,
         build_manual_order=ports.build_manual_order,
@@ -137,6 +141,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         limits=limits,
         offboarded_users=offboarded_users,
         restore_reviews=restore_reviews,
+        token_users=token_users,
         tokens=tokens,
     )
 

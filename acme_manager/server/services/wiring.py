@@ -372,6 +372,7 @@ def _build_administration(
         owners=owners,
         teams=teams,
         tokens=core.tokens,
+        token_users=core.token_users,
         users=core.offboarded_users,
         restore_reviews=core.restore_reviews,
         approvals=approvals,
@@ -380,7 +381,7 @@ def _build_administration(
     )
     enrollment = build_host_enrollment(deps, access)
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
-    impact, host_access = _build_impact_analysis(deps, core, enrollment, downloads, acme_clients, endpoints)
+    impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, endpoints)
     preflight = build_preflight_checker(deps, core.activity.attempts, core.limits, core.certificates.authorization)
     moves = _build_certificate_moves(deps, core, owners)
     schedule_interrupted_requests(deps, core.orders, core.certificates, moves, access)
@@ -577,7 +578,6 @@ def _collect_services(
 def _build_impact_analysis(
     deps: NodeDeps,
     core: CoreServices,
-    enrollment: HostEnrollment,
     downloads: DownloadedCopies,
     acme_clients: AcmeClientQueries,
     endpoints: EndpointRegistry,
@@ -591,7 +591,7 @@ def _build_impact_analysis(
         list_other_users=list_other_users,
         deps=deps,
         reports=core.host_reports,
-        enrollment=enrollment,
+        token_users=core.token_users,
         revocations=core.revocation.actions,
         archive=core.revocation.archive,
         csrs=core.orders.pending_csrs,
@@ -607,7 +607,7 @@ def _build_impact_analysis(
     impact = build_impact_services(
         deps,
         downloads,
-        host_access,
+        core.token_users,
         core.certificates.authorization,
         acme_clients,
         side_effects,

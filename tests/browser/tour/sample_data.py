@@ -13,6 +13,7 @@ from acme_manager.domain.discovery.discovered import extract_discovery_fields
 from tests.bench.acme_client import AcmeClient
 from tests.browser.endpoints import add_checked_endpoint
 from tests.browser.environment import EVERYTHING, Stage
+from tests.browser.pages import enroll_spare_host
 from tests.integration.site import eventually
 from tests.support.node import AS_ADMINISTRATOR
 from tests.unit.domain.discovery.samples import make_certificate, pem
@@ -37,7 +38,7 @@ async def add_sample_data(stage: Stage) -> SampleData:
         await _add_teams_and_receivers(admin)
         web = await _create_token(admin, scope=[*EVERYTHING, "report"], token_name="ci", duration="90d")
         reader = await _create_token(admin, scope=["read"], token_name="dashboard")
-        host = await _create_token(admin, scope=["read"], purpose="host spare")
+        host_token_id = await enroll_spare_host(admin, "web", issuer="public", domain="shop.example.test")
         async with stage.leader.client(web["token"]) as client:
             await _request_protected_names(client, admin)
             (await client.delete(f"{_CERTIFICATES}/public/staging.example.test?revoke=false")).raise_for_status()
@@ -48,7 +49,7 @@ async def add_sample_data(stage: Stage) -> SampleData:
         web_token=web["token"],
         read_token=reader["token"],
         token_id=web["id"],
-        host_token_id=host["id"],
+        host_token_id=host_token_id,
         discovered_id=discovered_id,
     )
 

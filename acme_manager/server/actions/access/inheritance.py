@@ -68,7 +68,7 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
     tokens = [
         f"{token.username}/{token.token_name or token.id}"
         async for token in CooperativeIterator(limited_tokens)
-        if not token.was_issued_to_host  # such a token only downloads, which needs no grant
+        if not token.origin.is_install_command  # such a token only downloads, which needs no grant
         and lists_issuer_literally(token.provenance.granted_issuers, name)
         and not identity.accepts(token.provenance.issuer_uids)
     ]

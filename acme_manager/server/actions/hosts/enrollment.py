@@ -158,13 +158,13 @@ async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[To
     services = current_services()
     reporting_ids = set[str]()
     async for report, _ in CooperativeIterator(tuple(services.hosts.reports.hosts_with_certificate(certificate.id))):
-        reporting_ids.update(token.id for token in services.hosts.enrollment.find_host_tokens(report))
+        reporting_ids.update(token.id for token in services.hosts.token_users.list_enrolled_tokens(report))
     return [
         token
         async for token in CooperativeIterator(services.access.tokens.list_tokens())
         if token.username == certificate.owner
         and token.id not in reporting_ids
-        and token.host
+        and token.rules.is_enrolled
         and token.granted_access.covers(certificate)
     ]
 
@@ -175,7 +175,7 @@ def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Tok
     for token in waiting_tokens:
         advice = f"{LEAKED_INSTALL_COMMAND_ADVICE}. {_CHECK_LOG_ADVICE}"
         state = "agent installed, fetching the certificate"
-        yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
+        yield HostSetupStatus(host=token.enrolled_host, severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (
         entry for entry in reports if not current_services().hosts.reports.is_offline(entry[0], entry[1:])
     )

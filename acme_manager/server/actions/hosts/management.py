@@ -19,7 +19,6 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.server.http_server.endpoint import build_upgrade_command
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.hosts.access.enrollment import is_report_from_host_token
 
 
 class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,18 +77,6 @@ async def dismiss_hosts(viewer: Viewer, owner: str = "", name: str = "") -> int:
     return len(host_reports)
 
 
-def list_other_reporting_hosts(host: str, tokens: Sequence[Token]) -> list[str]:
-    """Return the other hosts that still report with these tokens, such as a clone or the host under its new name."""
-    registry = current_services().hosts.reports
-    names = {
-        report.report.host
-        for token in tokens
-        for report in registry.list_reports_sent_with_token(token.id)
-        if token.id in report.current_senders and not registry.is_offline(report)
-    }
-    return sorted(names - {host})
-
-
 async def revoke_tokens_and_remove_host(
     host: str,
     tokens: Sequence[Token],
@@ -104,7 +91,7 @@ async def revoke_tokens_and_remove_host(
     """
     hosts = current_services().hosts
     await hosts.changes.load_reports()
-    other_hosts = list_other_reporting_hosts(host, tokens)
+    other_hosts = hosts.token_users.list_other_online_hosts(host, tokens)
     if other_hosts and not revoke_shared_tokens:
         raise Conflict(
             f"nothing was changed: '{host}' shares its token with {format_truncated_name_list(other_hosts)}, which "
@@ -112,9 +99,14 @@ async def revoke_tokens_and_remove_host(
             "revoke the shared token (in the API: revoke_shared_tokens=true)"
         )
     for token in tokens:
+        is_token_of_host = any(
+            enrolled.id == token.id
+            for report in hosts.reports.reports_of_host(token.username, host)
+            for enrolled in hosts.token_users.list_enrolled_tokens(report)
+        )
         await revoke_tokens_with_audit([token], expected_versions)
-        reports = hosts.reports.reports_of_host(token.username, host)
-        await hosts.changes.remove_hosts([report for report in reports if is_report_from_host_token(report, token)])
+        if is_token_of_host:
+            await hosts.changes.remove_hosts(hosts.reports.reports_of_host(token.username, host))
 
 
 def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
@@ -144,10 +136,10 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
     tokens = []
     if token_id:
         token = current_services().access.tokens.get_token(token_id)
-        if token.host:
+        if token.rules.is_enrolled:
             tokens.append(token)
     for report in current_services().hosts.reports.reports_of_host(owner, host):
-        tokens += current_services().hosts.enrollment.find_host_tokens(report)
+        tokens += current_services().hosts.token_users.list_enrolled_tokens(report)
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
         subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(

@@ -9,8 +9,6 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import InvalidRequest, NotFound
-from acme_manager.domain.access.token import Token, remove_creator_from_purpose
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import (
     MAX_ADDRESSES_PER_ENDPOINT,
     MAX_CHAIN_CHARACTERS,
@@ -18,6 +16,7 @@ from acme_manager.domain.endpoints.probe_report import (
     EndpointProbeReport,
 )
 from acme_manager.domain.hosts.host_report import validate_host_name
+from acme_manager.server.actions.hosts.endpoint_checks import list_due_endpoints, may_check_endpoint
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.server.http_server.requests.auth import require_agent_token
@@ -25,7 +24,6 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 
 routes = Blueprint("endpoint_checks", __name__, url_prefix="/api/v1/endpoint-checks")
 
@@ -47,8 +45,7 @@ async def list_due_checks() -> Response:
     host = parse_query(DueChecksQuery).host
     validate_host_name(host)
     checker = current_services().endpoints.checker
-    due = checker.list_due_for_agent(caller.username, host)
-    endpoints = {endpoint.id: endpoint for endpoint in due if _may_check(caller, endpoint)}
+    endpoints = {endpoint.id: endpoint for endpoint in list_due_endpoints(caller, host)}
     plans = {id: await checker.plan_probe(endpoint) for id, endpoint in endpoints.items()}
     confirmed = {id: plan.confirmed for id, plan in plans.items()}
     key_types = {id: plan.key_types for id, plan in plans.items()}
@@ -64,7 +61,7 @@ async def submit_check_result(id: str) -> Response:
     report = await read_json_body(EndpointProbeReport)
     services = current_services().endpoints
     endpoint = services.registry.endpoints.get(f"{caller.username}/{id}")
-    if endpoint is None or not _may_check(caller, endpoint):
+    if endpoint is None or not may_check_endpoint(caller, endpoint):
         raise NotFound("the endpoint was removed, or is not assigned to this agent: fetch the due checks again")
     is_too_large = any(len(probed.chain) > MAX_CHAIN_CHARACTERS for probed in report.addresses)
     if is_too_large or len(report.addresses) > MAX_ADDRESSES_PER_ENDPOINT:
@@ -75,11 +72,3 @@ async def submit_check_result(id: str) -> Response:
         )
     await services.recorder.record(endpoint, report)
     return Response(b"", 204)
-
-
-def _may_check(token: Token, endpoint: MonitoredEndpoint) -> bool:
-    if not endpoint.agent:
-        return False
-    if token.has_copied_patterns or token.only_installs:
-        return remove_creator_from_purpose(token.purpose) == build_host_token_purpose(endpoint.agent)
-    return token.write_access.covers(endpoint.served_name)

@@ -458,7 +458,7 @@ async def enroll_agent() -> Response:
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        token_hosts = current_services().hosts.access.list_hosts_using_token(existing_token) if existing_token else ()
+        token_hosts = current_services().hosts.token_users.list_hosts(existing_token) if existing_token else ()
         token, bearer = await codes.enroll_host(
             invitation, params.host, existing_token, by=describe_client_address(), token_hosts=token_hosts
         )

@@ -31,7 +31,6 @@ from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     dismiss_hosts,
     find_enrolled_machines,
-    list_other_reporting_hosts,
     request_redeployment,
     revoke_tokens_and_remove_host,
 )
@@ -245,8 +244,8 @@ async def get_host(owner: str, name: str) -> Response:
     response = _convert_host(host, hosts.catalogue.read_newest_agent_version())
     if viewer.admin:
         reports = hosts.reports.reports_of_host(owner, name)
-        tokens = [token for report in reports for token in hosts.enrollment.find_host_tokens(report)]
-        other_hosts = list_other_reporting_hosts(name, tokens)
+        tokens = [token for report in reports for token in hosts.token_users.list_enrolled_tokens(report)]
+        other_hosts = hosts.token_users.list_other_online_hosts(name, tokens)
         response = msgspec.structs.replace(response, shares_token_with=other_hosts or msgspec.UNSET)
     return json_response(response)
 
@@ -324,9 +323,9 @@ async def list_unreported_hosts() -> Response:
     the certificate's key.
     """
     return await paginate_as_json(
-        current_services().hosts.tokens_without_host.list_enrolled,
+        current_services().hosts.token_users.list_tokens_of_unreported_hosts,
         lambda token: (token.id,),
-        lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
+        lambda token: UnreportedHostResponse(owner=token.username, name=token.enrolled_host, token_id=token.id),
     )
 
 
@@ -350,7 +349,7 @@ async def list_tokens_without_listed_host() -> Response:
         )
 
     return await paginate_as_json(
-        current_services().hosts.tokens_without_host.list_all, lambda token: (token.id,), to_response
+        current_services().hosts.token_users.list_tokens_without_host, lambda token: (token.id,), to_response
     )
 
 

@@ -270,7 +270,7 @@ class RestoreReviews:
         if review is None or self._deps.is_test_copy:
             return
         unused = [
-            f"{token.username}/{token.token_name or token.host or token.id}"
+            f"{token.username}/{token.token_name or token.enrolled_host or token.id}"
             for token in self._iter_restored_tokens(review)
             if not self._was_used_since(token, review)
         ]

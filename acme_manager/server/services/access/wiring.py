@@ -31,6 +31,7 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
@@ -71,6 +72,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     owners: OwnerDirectory,
     teams: TeamStore,
     tokens: Tokens,
+    token_users: TokenUsers,
     users: OffboardedUsers,
     restore_reviews: RestoreReviews,
     approvals: Approvals,
@@ -109,6 +111,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
 
     reviewer = AccessReviewer(
         deps=deps,
+        token_users=token_users,
         users=directory,
         has_valid_key_or_link=has_valid_key_or_link,
         audit=audit,

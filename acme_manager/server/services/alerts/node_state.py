@@ -34,7 +34,7 @@ from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.index import HostGroupKey
 from acme_manager.server.services.hosts.status.row import HostRow
 from acme_manager.server.services.impact.holders import HolderFinder
-from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
@@ -61,7 +61,7 @@ class ProblemSources:
     reports: HostReportRegistry
     downloads: DownloadedCopies
     holders: HolderFinder
-    token_users: TokenUserFinder
+    token_dependents: TokenDependentFinder
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.
     host_problems: WeakKeyDictionary[HostRow, tuple[datetime, Mapping[HostGroupKey, Sequence[Problem]]]] = attrs.field(

@@ -104,7 +104,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         reports=core.host_reports,
         downloads=downloads,
         holders=impact.holders,
-        token_users=impact.token_users,
+        token_dependents=impact.token_dependents,
         fetches=core.activity.fetches,
     )
     for rule in RULES:

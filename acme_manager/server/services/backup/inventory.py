@@ -180,7 +180,7 @@ def list_serials(inventory: Inventory) -> set[str]:
 def describe_token(token: Token) -> Inventory:
     """Return entries for a token's settings and its secret. A token that renews itself changes neither."""
     parent = ("Tokens", token.id)
-    name = token.token_name or token.host or token.purpose
+    name = token.token_name or token.enrolled_host or token.purpose
     label = f"{token.id} ({token.username}/{name})" if name else f"{token.id} ({token.username})"
     settings = {field: value for field, value in token_to_json(token).items() if field not in _FIELDS_OF_TOKEN_SECRET}
     settings.pop("bindings", None)  # changes without a person, when a certificate is replaced

@@ -26,10 +26,10 @@ from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.access.holder import TokenHolder
 from acme_manager.domain.access.restrictions import build_administrator_token, list_disallowed_names
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import (
-    MachineKind,
     Scope,
     Token,
     format_token_expiry,
@@ -231,7 +231,7 @@ class DeclarationChecker:
         scope = tuple(map(Scope, params.scope))
         declared = Token(id="", token_hash="", username=params.username, scope=scope, machine=params.machine)
         token = self._tokens.builder.apply_installs(declared, old, ())
-        if token.only_installs and old and old.machine == MachineKind.AGENT and not token.machine:
+        if token.only_installs and old and old.rules.needs_names and token.holder is TokenHolder.SCRIPT:
             raise InvalidRequest(
                 "without 'machine: agent', this token needs 'domains': list the names to allow, or '*' for all names",
                 "domains",
@@ -557,7 +557,7 @@ def _select_declarable_token(namesakes: Sequence[Token]) -> Token | None:
         return None
     token = namesakes[0]
     # In a file, only an agent token can have no certificates: any other token without names has all certificates.
-    if token.only_installs and not token.installs and token.machine != MachineKind.AGENT:
+    if token.only_installs and not token.installs and not token.rules.needs_names:
         raise Conflict(f"the token {token.id} has this name, and no certificate left: revoke that token")
     if token.has_copied_patterns:
         raise Conflict(f"the token {token.id} has this name, and belongs to a host: choose another name")

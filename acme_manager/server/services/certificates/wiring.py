@@ -28,6 +28,7 @@ from acme_manager.server.services.certificates.restoration import RestorationSer
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.takeover import TakeoverGuard
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.orders.wiring import OrderServices
@@ -68,6 +69,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
     owners: OwnerDirectory,
     restore_reviews: RestoreReviews,
     reports: HostReportRegistry,
+    token_users: TokenUsers,
     token_binder: HostTokenBinder,
     approvals: ApprovalCheck,
     build_manual_order: ManualOrderBuilder,
@@ -78,7 +80,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
     deps.references.add_storage_lookup(Relation.DELETED_CERTIFICATE_OF_TEAM, deleted.list_possibly_restorable)
     deleted_counter = DeletedCertificateCounter(deps.state, deleted)
     leader_tasks.add_periodic_worker(_DELETED_COUNT_INTERVAL_SECONDS, "deleted certificates", deleted_counter.run_once)
-    takeover = TakeoverGuard(deps=deps, reports=reports)
+    takeover = TakeoverGuard(deps=deps, reports=reports, token_users=token_users)
     authorization = CertificateAuthorizer(
         deps=deps,
         approvals=approvals,

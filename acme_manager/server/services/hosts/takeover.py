@@ -11,6 +11,7 @@ from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -20,12 +21,13 @@ class TakeoverGuard:
 
     deps: NodeDeps
     reports: HostReportRegistry
+    token_users: TokenUsers
 
     def check_new_key(self, caller: Token, current: Certificate) -> None:
         """Raise NameNotAllowed if the caller must not move a certificate to a key that the server won't have."""
         if self.deps.state.tokens.get(caller.id) is None:
             return
-        own_hosts = self._list_hosts(caller)
+        own_hosts = set(self.token_users.list_hosts(caller))
         if not current.is_key_on_server and not self._has_other_requester(current, own_hosts):
             return
         installers = self._list_installers(current, caller) | self._list_hosts_without_request(current)
@@ -35,7 +37,7 @@ class TakeoverGuard:
 
     def check_deletion(self, caller: Token, current: Certificate, *, is_key_compromised: bool) -> None:
         """Raise NameNotAllowed if the caller is a host that must not delete a certificate."""
-        own_hosts = self._list_hosts(caller)
+        own_hosts = set(self.token_users.list_hosts(caller))
         if not own_hosts:
             return
         is_requester = not current.is_key_on_server and not self._has_other_requester(current, own_hosts)
@@ -47,10 +49,6 @@ class TakeoverGuard:
         if not is_requester:  # hosts that have all removed the same request must not block each other
             installers |= self._list_hosts_without_request(current) - own_hosts
         _reject_if_installed(current, installers, "delete it")
-
-    def _list_hosts(self, token: Token) -> set[str]:
-        reported = {host.report.host for host in self.reports.list_reports_sent_with_token(token.id)}
-        return reported or {token.host} - {""}
 
     def _has_other_requester(self, certificate: Certificate, own_hosts: set[str]) -> bool:
         """Return True if only other hosts request a certificate. An unknown host may be a reinstalled requester."""
@@ -74,7 +72,7 @@ class TakeoverGuard:
             if certificate.key not in token.certificates or token.id == caller.id or has_token_expired(token, now):
                 continue
             if token.installs and token.granted_access.find_binding(certificate):
-                installers |= self._list_hosts(token) or {"a host that has not reported yet"}
+                installers.update(self.token_users.list_hosts(token) or ["a host that has not reported yet"])
         return installers
 
 

@@ -20,7 +20,6 @@ from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
-from acme_manager.server.services.hosts.access.tokens_without_host import TokensWithoutHost
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.hosts.reports.versions import identify_reported_versions
@@ -30,6 +29,7 @@ from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.hosts.streams.presence import HostPresence
 from acme_manager.server.services.hosts.streams.streams import AgentStreams
 from acme_manager.server.services.hosts.streams.wiring import build_agent_streams
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.node_checks.isolation import IsolationMonitor
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -48,7 +48,7 @@ class HostServices:
     enrollment: HostEnrollment
     token_binder: HostTokenBinder
     access: HostAccessInspector
-    tokens_without_host: TokensWithoutHost
+    token_users: TokenUsers
     catalogue: HostCatalogue
     presence: HostPresence
     streams: AgentStreams
@@ -107,7 +107,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         enrollment=enrollment,
         token_binder=core.host_token_binder,
         access=inspector,
-        tokens_without_host=TokensWithoutHost(state=deps.state, reports=reports),
+        token_users=core.token_users,
         catalogue=catalogue,
         presence=presence,
         streams=build_agent_streams(deps, core.activity, access, reports, presence, catalogue, isolation),

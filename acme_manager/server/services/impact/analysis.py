@@ -50,7 +50,7 @@ from acme_manager.server.services.impact.model import (
     build_missing_impact,
 )
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
-from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -66,7 +66,7 @@ class ImpactAnalyzer:
 
     deps: NodeDeps
     holders: HolderFinder
-    token_users: TokenUserFinder
+    token_dependents: TokenDependentFinder
     fetches: CertificateFetchLog
     side_effects: SideEffectFinder
     version_checker: VersionChecker
@@ -363,7 +363,7 @@ class ImpactAnalyzer:
         """Return the impact of a lock-out on everything other than the host."""
         tokens = [used.token for used in plan.tokens]
         token_ids = sorted(token.id for token in tokens)
-        dependents = await self.token_users.list_dependents(tokens, ImpactAction.REVOKE)
+        dependents = await self.token_dependents.list_dependents(tokens, ImpactAction.REVOKE)
         async for used in CooperativeIterator(plan.certificates):
             action = ImpactAction.REPLACE if used.needs_key_replacement else ImpactAction.REVOKE
             dependents += await self.list_dependents(used.certificate, action, set(token_ids))
@@ -388,7 +388,7 @@ class ImpactAnalyzer:
     ) -> Impact:
         """Return the combined impact of an action on the tokens of one object, such as a host."""
         token_ids = sorted(token.id for token in tokens)
-        dependents = await self.token_users.list_dependents(tokens, action)
+        dependents = await self.token_dependents.list_dependents(tokens, action)
         if known_outages:
             dependents = [known_outages.get(dependent.key, dependent) for dependent in dependents]
         token_records = await self.list_affected_records(ObjectKind.TOKEN, token_ids, action)

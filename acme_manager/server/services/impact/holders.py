@@ -31,9 +31,9 @@ from acme_manager.server.services.deployments.entries import (
     build_endpoint_deployment,
     build_host_deployment,
 )
-from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.effects import Outage
 from acme_manager.server.services.impact.model import Dependent, DependentKind
 from acme_manager.server.services.state.references import ReferenceIndex
@@ -134,7 +134,7 @@ class HolderFinder:
     fetches: CertificateFetchLog
     downloads: DownloadedCopies
     clock: Clock
-    host_access: HostAccessInspector
+    token_users: TokenUsers
     authorization: CertificateAuthorizer
     acme_clients: AcmeClientQueries
     endpoints: MonitoredEndpoints
@@ -217,7 +217,7 @@ class HolderFinder:
         holder = Holder.from_deployment(build_host_deployment(host, installed, certificate), certificate)
         has_only_current_version = holder.versions.keys() == {normalize_serial(certificate.serial)}
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
-        tokens = self.host_access.list_tokens_of_host(host)
+        tokens = self.token_users.list_valid_tokens(host)
         is_online = last_seen >= now - UNVERIFIED_AFTER
         readers = [
             token for token in tokens if Scope.READ.is_granted_by(token.scope) and token.read_access.covers(certificate)

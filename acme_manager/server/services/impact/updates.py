@@ -30,7 +30,7 @@ from acme_manager.server.services.impact.holders import Holder
 from acme_manager.server.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.server.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
-from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -48,7 +48,7 @@ class UpdateAnalyzer:
     _deps: NodeDeps
     _analyzer: ImpactAnalyzer
     _side_effects: SideEffectFinder
-    _token_users: TokenUserFinder
+    _token_dependents: TokenDependentFinder
     _version_checker: VersionChecker
     _revocations: RevocationService
 
@@ -131,7 +131,7 @@ class UpdateAnalyzer:
         now = self._deps.clock.now()
         dependents = [
             holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now))
-            async for holder in CooperativeIterator(await self._token_users.list_holders(token))
+            async for holder in CooperativeIterator(await self._token_dependents.list_holders(token))
             if _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed)
         ]
         return self._analyzer.summarize("token", token.id, dependents)

@@ -8,13 +8,13 @@ from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
-from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.holders import HolderFinder, MonitoredEndpoints
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
-from acme_manager.server.services.impact.token_users import TokenUserFinder
+from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.impact.updates import UpdateAnalyzer
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.revocation.revocation import RevocationService
@@ -28,14 +28,14 @@ class ImpactServices:
     analyzer: ImpactAnalyzer
     updates: UpdateAnalyzer
     holders: HolderFinder
-    token_users: TokenUserFinder
+    token_dependents: TokenDependentFinder
     side_effects: SideEffectFinder
 
 
 def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
     downloads: DownloadedCopies,
-    host_access: HostAccessInspector,
+    token_users: TokenUsers,
     authorization: CertificateAuthorizer,
     acme_clients: AcmeClientQueries,
     side_effects: SideEffectFinder,
@@ -54,18 +54,18 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
         fetches=fetches,
         downloads=downloads,
         clock=deps.clock,
-        host_access=host_access,
+        token_users=token_users,
         authorization=authorization,
         acme_clients=acme_clients,
         endpoints=endpoints,
     )
-    token_users = TokenUserFinder(
-        deps=deps, holders=holders, acme_clients=acme_clients, reports=reports, fetches=fetches
+    token_dependents = TokenDependentFinder(
+        deps=deps, holders=holders, token_users=token_users, acme_clients=acme_clients, reports=reports, fetches=fetches
     )
     analyzer = ImpactAnalyzer(
         deps=deps,
         holders=holders,
-        token_users=token_users,
+        token_dependents=token_dependents,
         reports=reports,
         downloads=downloads,
         revocations=revocations,
@@ -77,10 +77,14 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
         deps=deps,
         analyzer=analyzer,
         side_effects=side_effects,
-        token_users=token_users,
+        token_dependents=token_dependents,
         version_checker=version_checker,
         revocations=revocations,
     )
     return ImpactServices(
-        analyzer=analyzer, updates=updates, holders=holders, token_users=token_users, side_effects=side_effects
+        analyzer=analyzer,
+        updates=updates,
+        holders=holders,
+        token_dependents=token_dependents,
+        side_effects=side_effects,
     )

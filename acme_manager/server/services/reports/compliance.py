@@ -20,7 +20,6 @@ from acme_manager.common.config.model import ACME, IssuerConfig
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently, unwrap_single_exception
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.audit.search import AuditSearchCriteria
@@ -242,7 +241,7 @@ class ComplianceReporter:
     async def _count_manual_actions(self, now: datetime) -> tuple[Mapping[str, int], bool]:
         """Count manual actions in the audit log, and return whether the whole period was read.
 
-        Actions of this server and of host tokens don't count.
+        Actions of this server and of agents don't count.
         """
         search = AuditSearchCriteria(since=to_unix_milliseconds(now - AUDIT_LOOKBACK_DAYS * _DAY))
         counts = Counter[str]()
@@ -257,14 +256,17 @@ class ComplianceReporter:
                     for entry in page.entries
                     if entry.action in _MANUAL_ACTIONS
                     and (entry.status or not entry.serial)  # a request counts once, however many versions it revokes
-                    and not (
-                        entry.refused or entry.actor == SYSTEM_ACTOR or entry.purpose.startswith(HOST_PURPOSE_PREFIX)
-                    )
+                    and not (entry.refused or self._is_automatic_actor(entry.actor))
                 )
                 cursor = page.cursor
                 complete = page.complete
                 error = page.storage_error
         return {AUDIT_ACTIONS[name].label: counts[name] for name in _MANUAL_ACTIONS}, complete
+
+    def _is_automatic_actor(self, actor: str) -> bool:
+        """Return True for this server and for an agent. The holder of a revoked token is unknown."""
+        token = self.deps.state.tokens.get(actor.removeprefix("token "))
+        return actor == SYSTEM_ACTOR or (token is not None and token.rules.is_agent)
 
     async def _project_renewal_load(
         self, certificates: Sequence[Certificate], now: datetime

@@ -94,7 +94,7 @@ class TokenIndex:
         if token is not None:
             new = _IndexedToken(token_id, token, parse_token_expiry(token.expires), _compute_final_expiry(token))
             self._indexed[token_id] = new
-            if token.is_for_agent or token.expires == NEVER_EXPIRES:
+            if token.rules.is_agent or token.expires == NEVER_EXPIRES:
                 self._lasting_token_ids.add(token_id)
             has_scope = Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope)
             if has_scope and not token.only_installs:
@@ -133,4 +133,4 @@ def _place_by_expiry(indexed: _IndexedToken) -> Mapping[None, object]:
 
 
 def _place_by_host(indexed: _IndexedToken) -> Mapping[str, object]:
-    return {indexed.token.host: indexed.id} if indexed.token.host else {}
+    return {indexed.token.enrolled_host: indexed.id} if indexed.token.rules.is_enrolled else {}

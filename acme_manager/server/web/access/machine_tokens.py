@@ -7,7 +7,8 @@ from quart import Blueprint, Response
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.token_scopes import list_default_agent_scopes
-from acme_manager.domain.access.token import MachineKind, Scope, Token
+from acme_manager.domain.access.holder import MachineKind
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams

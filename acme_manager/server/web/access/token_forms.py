@@ -12,7 +12,6 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.access.token import (
-    MachineKind,
     Scope,
     Token,
     append_creator_to_purpose,
@@ -130,7 +129,7 @@ async def render_new_secret_page(
     viewer: Viewer, token: Token, bearer: str, certificate: Certificate | None = None, *, is_for_agent: bool = False
 ) -> Response:
     """Show a new secret, and how to install the certificate with it."""
-    is_for_agent = is_for_agent or token.machine == MachineKind.AGENT
+    is_for_agent = is_for_agent or token.rules.is_agent
     endpoint = current_server_endpoint()
     setup_guides: Sequence[Guide] = ()
     if certificate is not None and not token.is_view_only and token.granted_access.covers(certificate):

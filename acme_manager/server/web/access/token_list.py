@@ -14,10 +14,10 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import TokenNotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
+from acme_manager.domain.access.holder import MachineKind, TokenHolder
 from acme_manager.domain.access.token import (
     EXPIRY_NOTICE,
     NEVER_EXPIRES,
-    MachineKind,
     Token,
     estimate_secret_creation_time,
     is_credential_expiring_soon,
@@ -196,15 +196,15 @@ def _list_type_options(selected_type: str) -> list[tuple[str, str]]:
 
 
 def _get_token_type(token: Token) -> str:
-    if token.is_for_agent:
+    if token.rules.is_agent:
         return "host"
-    return token.machine or "api"
+    return MachineKind.ACME_CLIENT if token.holder is TokenHolder.ACME_CLIENT else "api"
 
 
 async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], sees_people: bool) -> list[Token]:
     words = parse_search_terms(filters["q"])
     if filters["type"] == _WITHOUT_HOST_TYPE:
-        ids_without_host = {token.id for token in await current_services().hosts.tokens_without_host.list_all()}
+        ids_without_host = {token.id for token in await current_services().hosts.token_users.list_tokens_without_host()}
         tokens = [token for token in tokens if token.id in ids_without_host]
     matching = list[Token]()
     async for token in CooperativeIterator(filter_tokens_by_creator(tokens, filters["created_by"])):
@@ -220,7 +220,7 @@ async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], se
 def _build_token_row(token: Token, now: datetime) -> TokenRow:
     status = get_token_status(token, now)
     severity, label = _STATUS_BADGES[status]
-    if token.machine and status is TokenStatus.PERMANENT:  # as intended
+    if token.rules.is_lasting and status is TokenStatus.PERMANENT:  # as intended
         severity = Severity.GOOD
     return TokenRow(
         token=token,
@@ -234,7 +234,7 @@ def _build_token_row(token: Token, now: datetime) -> TokenRow:
 
 def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
     """Return whether a valid, expiring token can't be renewed, or only for a short time."""
-    if token.machine:  # the renewal period replaces the end date, which must not move closer
+    if token.rules.is_lasting:  # the renewal period replaces the end date, which must not move closer
         remaining = parse_token_expiry(token.expires) - now
         threshold = min(_RENEWAL_EXTENSION_THRESHOLD, timedelta(days=get_max_renewal_days(token)))
         return timedelta(0) < remaining <= threshold

@@ -14,9 +14,9 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import InvalidRequest, TokenNotFound
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS
+from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
-    MachineKind,
     Scope,
     Token,
     append_creator_to_purpose,
@@ -138,7 +138,9 @@ async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseExcepti
         )
     params = attrs.evolve(
         token_to_params(token),
-        duration="" if token.machine or token.expires == NEVER_EXPIRES else token.duration,  # may predate an extension
+        duration=""
+        if token.rules.is_lasting or token.expires == NEVER_EXPIRES
+        else token.duration,  # may predate an extension
         renewable_for=_format_remaining_renewal_days(token),
         keep_secret=current_services().clock.now() < parse_token_expiry(token.expires),
     )
@@ -147,7 +149,7 @@ async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseExcepti
 
 def _format_remaining_renewal_days(token: Token) -> str:
     """Return for how many more days a token can be renewed; empty if a new secret would last as long anyway."""
-    if token.machine or token.expires == NEVER_EXPIRES or token.renewal is None or not token.renewal.until:
+    if token.rules.is_lasting or token.expires == NEVER_EXPIRES or token.renewal is None or not token.renewal.until:
         return ""
     days = (compute_latest_token_expiry(token) - current_services().clock.now()).days
     return f"{days}d" if timedelta(days=days) > parse_token_lifetime(token) else ""
@@ -162,7 +164,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     if not viewer.admin:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = enforce_team_token_rules(viewer, parse_token_form(viewer, form))
-    if old_token.machine and not params.duration:  # the end date stays
+    if old_token.rules.is_lasting and not params.duration:  # the end date stays
         submitted_fields -= {"duration"}
     if params.installs == old_token.installs:
         submitted_fields -= {"installs"}
@@ -223,7 +225,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     old_token = _get_managed_token(viewer, form)
     purpose = old_token.purpose
     # Before format 20, only the purpose names the host.
-    if not viewer.admin and not (old_token.host and old_token.scope == (Scope.READ,)):
+    if not viewer.admin and not (old_token.rules.is_enrolled and old_token.scope == (Scope.READ,)):
         purpose = append_creator_to_purpose(purpose, viewer.name)
     token, bearer = await current_services().access.tokens.rotate_secret(
         old_token.id,
@@ -240,7 +242,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
 async def show_limit_token_reading_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token's read access is restricted."""
     token = _get_managed_token(viewer, form)
-    hosts = current_services().hosts.access.list_hosts_using_token(token)
+    hosts = current_services().hosts.token_users.list_hosts(token)
     return await render_page("tokens/restrict.html", viewer, token=token, hosts=hosts, failure=error)
 
 
@@ -257,10 +259,10 @@ async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
     old_token = _get_managed_token(viewer, form)
     days = get_max_renewal_days(old_token)
     remaining = parse_token_expiry(old_token.expires) - current_services().clock.now()
-    if old_token.machine and remaining > timedelta(days=days):
+    if old_token.rules.is_lasting and remaining > timedelta(days=days):
         raise InvalidRequest(f"the token is already valid for more than {days} days: reload the Tokens page")
     audit_token_change(await current_services().access.tokens.set_renewal_period(old_token.id, f"{days}d"), old_token)
-    return redirect_to("tokens", flash="token-extended" if old_token.machine else "token-renewable")
+    return redirect_to("tokens", flash="token-extended" if old_token.rules.is_lasting else "token-renewable")
 
 
 @form_page(routes, "token-extend", admin=True)
@@ -292,7 +294,7 @@ async def submit_extend_token(viewer: Viewer, form: Form) -> Response:
 async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token is revoked. A host's token redirects to the page that removes the host."""
     token = _get_managed_token(viewer, form)
-    if error is None and token.host:
+    if error is None and token.rules.is_enrolled:
         return redirect_to("host-remove", id=token.id)
     version = compute_secret_version(token)
     (impact,) = await current_services().impact.analyze_tokens([token], ImpactAction.REVOKE)

@@ -330,7 +330,9 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
     viewer.require_token_manager(certificate.owner)
     services = current_services()
     hosts = CooperativeIterator(tuple(services.hosts.reports.hosts_with_certificate(certificate.id)))
-    tokens = {token.id: token async for host, _ in hosts for token in services.hosts.access.list_tokens_of_host(host)}
+    tokens = {
+        token.id: token async for host, _ in hosts for token in services.hosts.token_users.list_valid_tokens(host)
+    }
     await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
 
 

@@ -55,7 +55,6 @@ from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     dismiss_hosts,
     find_enrolled_machines,
-    list_other_reporting_hosts,
     request_redeployment,
     revoke_tokens_and_remove_host,
 )
@@ -120,7 +119,7 @@ async def show_hosts_page() -> Response:
     upgrade = build_upgrade_advice(totals.outdated_agents)
     removable_counts = totals.removable_by_owner.items()
     tokens_without_host = await _find_tokens_without_host(viewer, query)
-    agent_tokens = [token for token in tokens_without_host if token.is_for_agent]
+    agent_tokens = [token for token in tokens_without_host if token.rules.is_agent]
     return await render_page(
         "hosts/list.html",
         viewer,
@@ -177,7 +176,7 @@ async def _find_tokens_without_host(viewer: Viewer, query: HostQuery) -> list[To
     words = parse_search_terms(query.q)
     tokens = [
         token
-        async for token in CooperativeIterator(await current_services().hosts.tokens_without_host.list_all())
+        async for token in CooperativeIterator(await current_services().hosts.token_users.list_tokens_without_host())
         if can_open_token_page(viewer, token)
         and query.owner in {"", token.username}
         and token_matches_search(token, words, sees_people=True)
@@ -209,7 +208,9 @@ class EnrolledMachine:
         self.token = token
         self.last_used_at = current_services().activity.fetches.last_token_activity(token.id)
         actor = f"token {token.id}"
-        self.certificates = current_services().certificates.actions.list(token.granted_access) if token.host else ()
+        self.certificates = (
+            current_services().certificates.actions.list(token.granted_access) if token.rules.is_enrolled else ()
+        )
         token_fetches = [
             fetch
             for certificate in self.certificates
@@ -229,13 +230,14 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
     token_id = form["id"]
     host = form.sent.get("host", "")
     tokens = find_enrolled_machines(viewer, form.sent.get("owner", ""), host, token_id)
+    host = host or tokens[0].enrolled_host
     return await render_page(
         "hosts/remove.html",
         viewer,
-        host=host or tokens[0].host,
+        host=host,
         owner=tokens[0].username,
         token_id=token_id,
-        other_hosts=list_other_reporting_hosts(host or tokens[0].host, tokens),
+        other_hosts=current_services().hosts.token_users.list_other_online_hosts(host, tokens),
         impact=await current_services().impact.analyze_loss_of_tokens("host", host, tokens),
         machines=[EnrolledMachine(token) for token in tokens],
         failure=error,
@@ -255,7 +257,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
         raise InvalidRequest("select at least one machine", _MACHINE_FIELD)
     form.require_typed_confirmation(form["host"] or tokens[0].username)
     await revoke_tokens_and_remove_host(
-        form.sent.get("host") or tokens[0].host,
+        form.sent.get("host") or tokens[0].enrolled_host,
         tokens,
         revoke_shared_tokens=form.is_checked("revoke_shared_tokens"),
         expected_versions=versions_by_token_id,

@@ -58,4 +58,4 @@ def can_submit_host_forms(viewer: Viewer, owner: str) -> bool:
 def _count_enrolled_machines(host: HostStatus) -> int:
     services = current_services()
     reports = services.hosts.reports.reports_of_host(host.owner, host.name)
-    return sum(len(services.hosts.enrollment.find_host_tokens(report)) for report in reports)
+    return sum(len(services.hosts.token_users.list_enrolled_tokens(report)) for report in reports)

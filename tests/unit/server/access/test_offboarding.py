@@ -142,7 +142,7 @@ async def test_host_to_which_a_user_added_a_certificate_counts_as_the_users(deci
         browser = site.browsers["bob"]
         form = (await browser.get(f"host-add?certificate={TEAM}/{ISSUER}/second.example.com")).form("host-add")
         code = re.search(r"/install/([\w-]+)", (await browser.submit(form)).text)[1]
-        body = {"code": code, "host": site.api.services.access.tokens.get_token(host.token_id).host}
+        body = {"code": code, "host": site.api.services.access.tokens.get_token(host.token_id).enrolled_host}
         await site.api.client.post("/api/v1/invitation/host", json=body, headers=bearer_headers(host.bearer))
 
         assert (await offboard(site, user="bob"))[0] == 409

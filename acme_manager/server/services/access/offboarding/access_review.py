@@ -28,6 +28,7 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -61,7 +62,9 @@ class ReviewedToken:
 
     def keeps_secret_without(self, person: Person | None) -> bool:
         """Return True if a hand-over keeps the secret, because the server has never shown it to the person."""
-        return self.token.was_issued_to_host or (person is not None and not person.has_obtained(self.token.origin))
+        if self.token.rules.is_enrolled and self.token.origin.is_install_command:
+            return True
+        return person is not None and not person.has_obtained(self.token.origin)
 
 
 @attrs.frozen(kw_only=True)
@@ -146,6 +149,7 @@ class AccessReviewer:
     unrevoked: UnrevokedCertificates
     shared_keys: SharedKeyFinder
     csrs: PendingCsrStore
+    token_users: TokenUsers
     users: UserDirectory
     has_valid_key_or_link: Callable[[User], bool]
     analyze_revocations: RevocationAnalyzer
@@ -157,7 +161,7 @@ class AccessReviewer:
         accounts = await self._find_accounts(Relation.ACCOUNT_OBTAINED_BY_USER, actor_name)
         async for token in CooperativeIterator(tokens):
             if person.has_obtained(token.origin):
-                bound = await self._find_accounts(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
+                bound = await self.acme_clients.list_accounts(await self.token_users.list_account_ids(token))
                 accounts += (account for account in bound if account.origin is None)
         commands = await self.install_commands.list_open_commands()
         return await self._collect_credentials(
@@ -270,15 +274,15 @@ class AccessReviewer:
         usages = await self.analyze_revocations(tokens)
         reviewed_tokens = []
         async for token, usage in CooperativeIterator(zip(tokens, usages, strict=True)):
-            host_keys = await references.find_keys(Relation.HOST_REPORTS_WITH_TOKEN, token.id)
+            hosts = self.token_users.list_reports(token)
             endpoints = [
-                await references.find_keys(Relation.ENDPOINT_CHECKED_BY_HOST, key)
-                async for key in CooperativeIterator(host_keys)
+                await references.find_keys(Relation.ENDPOINT_CHECKED_BY_HOST, host.key)
+                async for host in CooperativeIterator(hosts)
             ]
             reviewed_tokens.append(
                 ReviewedToken(
                     token=token,
-                    hosts=[key.partition("/")[2] for key in host_keys],
+                    hosts=[host.report.host for host in hosts],
                     endpoint_count=sum(map(len, endpoints)),
                     is_in_use=usage.in_use,
                     last_used_at=self.fetches.last_token_activity(token.id),

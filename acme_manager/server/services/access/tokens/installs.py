@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.binding import CertificateBinding
-from acme_manager.domain.access.token import MachineKind, Scope, Token
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, is_server_certificate
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -61,8 +61,8 @@ def _limit_agent_without_names(token: Token, old: Token | None) -> Token:
 
     A token that already covers all names of its owner keeps its rights. Raises InvalidRequest for the scope `create`.
     """
-    is_agent = token.machine == MachineKind.AGENT or (old is not None and old.machine == MachineKind.AGENT)
-    if token.domains or not is_agent:
+    needs_names = token.rules.needs_names or (old is not None and old.rules.needs_names)
+    if token.domains or not needs_names:
         return token
     if old and old.implies_all_names and old.username == token.username:
         return token

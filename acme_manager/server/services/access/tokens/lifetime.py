@@ -7,11 +7,11 @@ from datetime import datetime, timedelta
 import attrs
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.access.holder import MachineKind, TokenHolder
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
-    MachineKind,
     Token,
     compute_latest_token_expiry,
     format_token_expiry,
@@ -35,7 +35,7 @@ def allows_lasting_tokens(team: Team, origin: CredentialOrigin) -> bool:
 
 def check_member_lifetime(team: Team, token: Token, now: datetime) -> None:
     """Raise InvalidRequest if a token lasts so long that a team member may not obtain its secret."""
-    if token.machine and team.allow_lasting_tokens:
+    if token.rules.is_lasting and team.allow_lasting_tokens:
         return
     if token.expires == NEVER_EXPIRES:
         raise InvalidRequest(
@@ -44,7 +44,7 @@ def check_member_lifetime(team: Team, token: Token, now: datetime) -> None:
             "duration",
         )
     remaining = parse_token_expiry(token.expires) - now
-    if token.machine and not team.max_token_days and remaining > timedelta(days=LIMITED_MACHINE_DAYS):
+    if token.rules.is_lasting and not team.max_token_days and remaining > timedelta(days=LIMITED_MACHINE_DAYS):
         raise InvalidRequest(
             f"a team's machine token can be valid for at most {LIMITED_MACHINE_DAYS} days: enter a shorter duration in "
             "'Valid for', or ask an administrator to allow lasting tokens for the team",
@@ -67,7 +67,7 @@ def extend_end_date(token: Token, end: datetime | None) -> Token:
             "duration",
         )
     outlasts_renewals = end is None or end >= compute_latest_token_expiry(token)
-    if token.host and token.renewal and token.renewal.until and outlasts_renewals:
+    if token.holder is TokenHolder.LEGACY_AGENT and token.renewal and token.renewal.until and outlasts_renewals:
         token = set_machine_kind(token, MachineKind.AGENT)
     return attrs.evolve(token, expires=format_token_expiry(end))
 
@@ -77,9 +77,9 @@ def apply_renewal_period(token: Token, until: datetime | None, period: str, now:
 
     For a machine token, the result is the same end of access as for the renewable host tokens of earlier releases.
     """
-    if token.machine and until is not None:
+    if token.rules.is_lasting and until is not None:
         return attrs.evolve(token, expires=format_token_expiry(until))
-    if token.machine == MachineKind.AGENT:
+    if token.rules.rotates_secret:
         end = min(parse_token_expiry(token.expires), now + timedelta(days=LEGACY_HOST_SECRET_DAYS))
         return attrs.evolve(token, machine="", expires=format_token_expiry(end), duration=f"{LEGACY_HOST_SECRET_DAYS}d")
     return set_token_renewal_period(token, until, period)

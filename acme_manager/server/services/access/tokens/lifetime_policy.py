@@ -8,12 +8,12 @@ from datetime import datetime
 import attrs
 
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.origin import (
     CredentialOrigin,
 )
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
-    MachineKind,
     Token,
     copy_token_validity,
     has_token_expired,
@@ -104,7 +104,7 @@ class TokenLifetimePolicy:
         if old is not None and "duration" not in sent_fields:
             self.require_unexpired(old)
             token = set_machine_kind(copy_token_validity(token, old), token.machine)
-        elif old is not None and token.expires != NEVER_EXPIRES and not token.machine:
+        elif old is not None and token.expires != NEVER_EXPIRES and not token.rules.is_lasting:
             token = attrs.evolve(copy_token_validity(token, old), expires=token.expires)
         if "renewable_for" in sent_fields:
             token = set_token_renewal_period(token, renewable_until, renewable_for)

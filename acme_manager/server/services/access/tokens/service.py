@@ -24,7 +24,6 @@ from acme_manager.domain.access.origin import (
     Person,
 )
 from acme_manager.domain.access.token import (
-    MachineKind,
     Scope,
     Token,
     copy_token_validity,
@@ -217,7 +216,7 @@ class Tokens:
         await self.support.wait_for_field_support(renewal=bool(period))
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            renewal_period = parse_renewal_period(period, bool(token.duration or token.machine))
+            renewal_period = parse_renewal_period(period, bool(token.duration) or token.rules.is_lasting)
             if renewal_period is not None:
                 self.lifetimes.require_unexpired(token)
             now = self._clock.now()
@@ -320,7 +319,7 @@ class Tokens:
             stored, version = await self._read_for_update(token_id)
             now = self._clock.now()
             verify_token_secret(stored, secret, now)
-            if stored.machine == MachineKind.AGENT:
+            if stored.rules.rotates_secret:
                 token, next_secret = rotate_if_due(stored, secret, now, is_shared=self._may_be_shared(stored))
             else:
                 token, next_secret = renew_token_if_due(stored, secret, now)
@@ -330,7 +329,7 @@ class Tokens:
 
     def is_renewal_due(self, token: Token, bearer: str) -> bool:
         """Return True if the sender of this valid bearer value should renew the token."""
-        if token.machine == MachineKind.AGENT:
+        if token.rules.rotates_secret:
             _, secret = decode_bearer_token(bearer)
             return is_rotation_due(token, secret, self._clock.now(), is_shared=self._may_be_shared(token))
         return token.renewal is not None and is_token_renewal_due(

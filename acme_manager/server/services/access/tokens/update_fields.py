@@ -9,13 +9,11 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.token import (
-    MachineKind,
     Token,
     TokenProvenance,
     append_creator_to_purpose,
     estimate_renewal_period,
     get_requested_renewal_period,
-    parse_host_purpose,
     parse_member_purpose,
 )
 from acme_manager.domain.request_bodies import TokenParams
@@ -66,12 +64,11 @@ def derive_provenance(token: Token, old: Token | None, origin: CredentialOrigin)
     after an administrator has rotated the token, because the new secret usually goes back to the member.
     """
     if old is None:
-        is_administrator = origin.role is CreatorRole.ADMINISTRATOR
-        previous = TokenProvenance(origin=origin, host=parse_host_purpose(token.purpose) if is_administrator else "")
+        previous = TokenProvenance(origin=origin)
         ungranted = set[str]()
     else:
         previous = old.provenance
-        if old.was_issued_to_host and old.creator not in {origin.creator, *previous.enrolled_by}:
+        if old.origin.is_install_command and old.creator not in {origin.creator, *previous.enrolled_by}:
             previous = replace(previous, enrolled_by=(*previous.enrolled_by, old.creator))
         ungranted = {issuer.lower() for issuer in old.issuers if issuer not in previous.granted_issuers}
     granted = tuple(issuer for issuer in token.issuers if issuer.lower() not in ungranted)
@@ -100,7 +97,7 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
 
 def _has_domains(token: Token, params: TokenParams) -> bool:
     """Return True if a request has the token's patterns. An export has `*` for an agent token that implies it."""
-    if token.machine == MachineKind.AGENT and token.implies_all_names and not params.installs:
+    if token.rules.needs_names and token.implies_all_names and not params.installs:
         return set(params.domains) <= {"*"}
     return set(token.domains) == set(params.domains)
 

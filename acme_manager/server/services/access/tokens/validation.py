@@ -11,12 +11,13 @@ import msgspec
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
+from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.patterns import (
     validate_issuer_pattern,
     validate_name_pattern,
     validate_pattern_complexity,
 )
-from acme_manager.domain.access.token import MachineKind, Scope, Token
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.names import clean_pasted_patterns
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import TokenParams

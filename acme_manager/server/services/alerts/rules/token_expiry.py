@@ -81,7 +81,7 @@ class TokenExpiry(msgspec.Struct, ProblemFacts, frozen=True):
 async def find_expiring_tokens(state: NodeState) -> Iterable[Problem]:
     """Return the expiring and expired tokens whose users have not moved to another token, the earliest first."""
     tokens = state.cluster_state.token_index
-    users = state.sources.token_users
+    users = state.sources.token_dependents
     expiries = []
     async for token in CooperativeIterator(tokens.list_expiring_before(state.now + _MACHINE_NOTICE)):
         if not state.is_wanted(Subject(shared_with=(token.username,))):

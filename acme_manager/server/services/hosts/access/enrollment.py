@@ -32,10 +32,11 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.session import compute_truncated_sha256
-from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, MachineKind, Scope, Token
+from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
@@ -51,7 +52,6 @@ from acme_manager.server.services.access.tokens.installs import find_bound_certi
 from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
@@ -183,7 +183,7 @@ class HostEnrollment:
                 "owner's certificates"
             )
         is_readable = current_token.read_access.covers(certificate)
-        is_own_token = current_token.host == host
+        is_own_token = current_token.enrolled_host == host
         gets_binding = (is_own_token or set(token_hosts) == {host}) and self._can_add_binding(current_token)
         if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):
             raise Conflict(
@@ -230,12 +230,6 @@ class HostEnrollment:
                 return record["host"], record["trouble"]
         return "", ""
 
-    def find_host_tokens(self, report: HostReport) -> list[Token]:
-        """Return the host tokens of all machines that report under one host name."""
-        named_tokens = self.state.token_index.list_tokens_of_host(report.report.host)
-        candidates = map(self.state.tokens.get, report.senders) if report.senders else named_tokens
-        return [token for token in candidates if token and is_report_from_host_token(report, token)]
-
 
 def _digest_names(certificate: Certificate) -> str:
     return compute_truncated_sha256(",".join(sorted(map(str, certificate.identifiers))))
@@ -244,16 +238,6 @@ def _digest_names(certificate: Certificate) -> str:
 def build_host_token_purpose(host: str) -> str:
     """Return the purpose of a host's token."""
     return f"{HOST_PURPOSE_PREFIX}{host}"
-
-
-def is_report_from_host_token(report: HostReport, token: Token) -> bool:
-    """Return True if a report was sent with this host token.
-
-    Until the report's senders are known, the host name decides.
-    """
-    host = token.host
-    is_sender = token.id in report.senders if report.senders else report.report.host == host
-    return bool(host) and report.owner == token.username and is_sender
 
 
 _log = structlog.get_logger(__name__)
@@ -399,4 +383,4 @@ def _record_issuer_and_names(certificate: Certificate, token: Token) -> Token:
 def _is_unbound_host_token(token: Token) -> bool:
     """Return True for an enrolled host's token that has literal names, no wildcard patterns and no certificates."""
     patterns = "".join(token.domains).replace("[*]", "")
-    return bool(token.host and token.domains and not token.certificates) and not set(patterns) & set("*?[")
+    return bool(token.rules.is_enrolled and token.domains and not token.certificates) and not set(patterns) & set("*?[")

@@ -9,7 +9,7 @@ import attrs
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import Relation
@@ -17,9 +17,9 @@ from acme_manager.server.services.access.offboarding.access_history import read_
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
-from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -73,38 +73,22 @@ class HostAccessInspector:
 
     deps: NodeDeps
     reports: HostReportRegistry
-    enrollment: HostEnrollment
+    token_users: TokenUsers
     revocations: RevocationService
     audit: AuditLog
     csrs: PendingCsrStore
     list_other_users: Callable[[Certificate, HostReport], Awaitable[Sequence[str]]]
     archive: CertificateArchive
 
-    def list_tokens_of_host(self, report: HostReport) -> list[Token]:
-        """Return the valid tokens that a host has reported with."""
-        now = self.deps.clock.now()
-        return [token for token in self._list_stored_tokens(report) if not has_token_expired(token, now)]
-
-    def _list_stored_tokens(self, report: HostReport) -> list[Token]:
-        if report.senders:
-            tokens = [token for token in map(self.deps.state.tokens.get, report.senders) if token is not None]
-        else:  # an earlier release stored the report
-            tokens = self.enrollment.find_host_tokens(report)
-        return [token for token in tokens if token.username == report.owner]
-
     def list_revocable_tokens(self, report: HostReport) -> list[HostToken]:
         """Return a host's tokens with their other hosts. Expired tokens count, because they could be extended."""
         return [
             HostToken(
                 token=token,
-                shared_with=[host for host in self.list_hosts_using_token(token) if host != report.report.host],
+                shared_with=[host for host in self.token_users.list_hosts(token) if host != report.report.host],
             )
-            for token in self._list_stored_tokens(report)
+            for token in self.token_users.list_tokens(report)
         ]
-
-    def list_hosts_using_token(self, token: Token) -> list[str]:
-        """Return the names of the hosts that have reported with a token."""
-        return sorted(report.report.host for report in self.reports.list_reports_sent_with_token(token.id))
 
     async def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
         """Return what locking a host out would revoke. Raises NotFound without a report, and storage errors."""
@@ -120,7 +104,9 @@ class HostAccessInspector:
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
         keys.update(certificate.key for certificate in await self.reports.find_renamed_certificates(report))
         # The bindings include certificates that a compromised host omits from its report.
-        bindings = [used.token.granted_access for used in tokens if used.token.host and used.token.certificates]
+        bindings = [
+            used.token.granted_access for used in tokens if used.token.rules.is_enrolled and used.token.certificates
+        ]
         predecessors = await self._list_held_predecessors(report, keys, bindings)
         for access in bindings:
             for key in access.lookup_keys:
@@ -195,8 +181,8 @@ class HostAccessInspector:
         history = await read_access_history(self.audit)
         token_ids = {used.token.id for used in plan.tokens}
         keys = history.list_requested_by_tokens(token_ids)
-        for token_id in token_ids:
-            for account_id in await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token_id):
+        for used in plan.tokens:
+            for account_id in await self.token_users.list_account_ids(used.token):
                 keys.update(await self.deps.references.find_keys(Relation.CERTIFICATE_ORDERED_BY_ACCOUNT, account_id))
         keys -= {used.certificate.key for used in plan.certificates}
         found = await map_concurrently(

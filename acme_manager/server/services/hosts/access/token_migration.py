@@ -9,10 +9,10 @@ import attrs
 
 from acme_manager.common.errors import StaleVersion, TokenNotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CreatorRole
 from acme_manager.domain.access.token import (
     NEVER_EXPIRES,
-    MachineKind,
     Token,
     has_token_expired,
     parse_token_expiry,

@@ -83,6 +83,6 @@ async def test_install_command_ends_with_the_api_key_that_created_it():
         settings.apply_config(config)
         assert (await call(api, *redeem))[0] == 200
         (token,) = api.services.access.tokens.list_tokens()
-        assert (token.host, token.origin.parent) == ("web1", f"install command {command['id']}")
+        assert (token.enrolled_host, token.origin.parent) == ("web1", f"install command {command['id']}")
         assert await call(api, "GET", "/enrollments") == (200, [])
         assert (await call(api, "DELETE", f"/enrollments/{command['id']}"))[0] == 404

@@ -40,7 +40,7 @@ async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> An
 
 
 def tokens_of(api: Api, host: str) -> list[Token]:
-    return [token for token in api.services.access.tokens.list_tokens() if token.host == host]
+    return [token for token in api.services.access.tokens.list_tokens() if token.enrolled_host == host]
 
 
 async def list_visible_domains(api: Api, bearer: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""Finds the hosts and clients that use a token."""
+"""Predicts what the loss of a token does to the hosts and clients that use the token."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
-from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.effects import Outage, get_outages
 from acme_manager.server.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
 from acme_manager.server.services.impact.model import Dependent, DependentKind, ImpactAction
@@ -26,11 +26,12 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class TokenUserFinder:
-    """Reads from the records that refer to a token who uses the token, and for which certificates."""
+class TokenDependentFinder:
+    """Adds to the users of a token their certificates, and the times of their outages."""
 
     deps: NodeDeps
     holders: HolderFinder
+    token_users: TokenUsers
     acme_clients: AcmeClientQueries
     reports: HostReportRegistry
     fetches: CertificateFetchLog
@@ -55,9 +56,9 @@ class TokenUserFinder:
 
     async def has_former_users(self, token: Token) -> bool:
         """Return True if a host or an ACME client has moved from a token to another token."""
-        if any(token.id in host.former_senders for host in self._list_reporting_hosts(token)):
+        if any(token.id in host.former_senders for host in self.token_users.list_reports(token)):
             return True
-        account_ids = await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
+        account_ids = await self.token_users.list_account_ids(token)
         async for certificate in CooperativeIterator(await self._list_acme_certificates(account_ids)):
             if await self.acme_clients.has_client_changed_account(certificate):
                 return True
@@ -67,12 +68,9 @@ class TokenUserFinder:
         """Return each user of a token once for each certificate that the user has."""
         state = self.deps.state
         holders: list[Holder] = []
-        async for host in CooperativeIterator(self.reports.list_reports_sent_with_token(token.id)):
-            if token.id not in host.former_senders:
-                holders += self.holders.list_holdings_of_host(host, state.certificates, self.deps.clock.now())
-        holders += await self._list_acme_holders(
-            await self.deps.references.find_keys(Relation.ACCOUNT_BOUND_TO_TOKEN, token.id)
-        )
+        async for host in CooperativeIterator(self.token_users.list_current_reports(token)):
+            holders += self.holders.list_holdings_of_host(host, state.certificates, self.deps.clock.now())
+        holders += await self._list_acme_holders(await self.token_users.list_account_ids(token))
         await state.access_index.prepare_lookup(token.read_access)
         async for certificate in CooperativeIterator(state.access_index.find_accessible(token.read_access)):
             holders += (holder for holder in self.holders.iter_api_clients(certificate) if token.id in holder.token_ids)
@@ -123,11 +121,10 @@ class TokenUserFinder:
 
     async def _predict_for_enrolled_host(self, token: Token, _key: str, outage: Outage) -> list[Dependent]:
         """Return the host for which a token was created, unless a report says more."""
-        if self._list_reporting_hosts(token):
+        if self.token_users.list_reports(token):
             return []
         last_use = self.fetches.last_token_use(token.id)
-        reports = self.reports.reports_of_host(token.username, token.host)
-        is_listed = any(not report.senders for report in reports)  # earlier releases recorded no senders
+        is_listed = self.token_users.has_listed_host(token)
         if has_token_expired(token, self.deps.clock.now()) and last_use is None and not is_listed:
             return []  # the host was removed, or its setup was never finished
         bound = self.deps.state.access_index.find_accessible(token.granted_access) if token.certificates else []
@@ -136,7 +133,7 @@ class TokenUserFinder:
         dependent = Dependent(
             kind=DependentKind.HOST,
             owner=token.username,
-            name=token.host,
+            name=token.enrolled_host,
             last_seen=last_use,
             effect=outage.text,
             outage_at=min(expiries, default=self.deps.clock.now()),
@@ -146,10 +143,10 @@ class TokenUserFinder:
     async def _predict_for_api_client(self, token: Token, _key: str, outage: Outage) -> list[Dependent]:
         """Return the sender of a token's recent requests, unless an agent accounts for these requests."""
         last_use = self.fetches.last_token_use(token.id)
-        if last_use is None or token.host:
+        if last_use is None or token.rules.is_enrolled:
             return []
         used_at = to_unix_milliseconds(last_use)
-        if any(used_at <= host.former_senders.get(token.id, used_at) for host in self._list_reporting_hosts(token)):
+        if any(used_at <= host.former_senders.get(token.id, used_at) for host in self.token_users.list_reports(token)):
             return []
         if has_token_expired(token, self.deps.clock.now()) and is_token_short_lived(token):
             return []  # such as the token of a finished CI job
@@ -162,8 +159,3 @@ class TokenUserFinder:
             outage_at=self.deps.clock.now(),
         )
         return [dependent]
-
-    def _list_reporting_hosts(self, token: Token) -> list[HostReport]:
-        """Return the hosts that report with a token, or have done so before they moved to another token."""
-        hosts = self.reports.list_reports_sent_with_token(token.id)
-        return [host for host in hosts if host.owner == token.username]
