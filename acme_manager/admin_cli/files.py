@@ -18,6 +18,7 @@ from acme_manager.admin_cli.text import escape_control_characters
 
 STANDARD_STREAM = "-"
 MAX_INPUT_BYTES = 16 * 1024 * 1024
+_WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # XLSX and ODS; XLS
 
 
 def read_input_file(name: str) -> bytes:
@@ -40,12 +41,25 @@ def read_input_file(name: str) -> bytes:
 
 def read_text_file(name: str) -> str:
     """Return the text in a file or standard input: UTF-8, or UTF-16 as PowerShell writes it. Raises InvalidInput."""
-    content = read_input_file(name)
-    encoding = "utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
     try:
-        return content.decode(encoding)
+        return _decode_text(read_input_file(name))
     except UnicodeError:
         raise InvalidInput(f"can't read {name}: the file is not text in UTF-8") from None
+
+
+def read_csv_file(name: str) -> str:
+    """Like `read_text_file`, but also accept Windows-1252, in which Excel saves CSV files."""
+    content = read_input_file(name)
+    if content.startswith(_WORKBOOK_SIGNATURES):
+        raise InvalidInput(f"can't read {name}: the file is a workbook or an archive", "Save the sheet as a CSV file.")
+    try:
+        return _decode_text(content)
+    except UnicodeError:
+        return content.decode("cp1252", errors="replace")
+
+
+def _decode_text(content: bytes) -> str:
+    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
 
 
 def read_pem_blocks(file_name: str, label: str) -> list[str]:

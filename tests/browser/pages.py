@@ -201,6 +201,7 @@ def owner_page_urls() -> dict[str, str]:
         "finding-delete": f"finding-delete?id={extract_discovery_fields(STRANGER)['certificate']}",
         "endpoints": "endpoints",
         "endpoint": f"endpoint?id={build_endpoint_id('alice')}",
+        "endpoints-import": "endpoints-import",
         "endpoint-form": "endpoint-form",
         "endpoint-remove": f"endpoint-remove?id={build_endpoint_id('alice')}",
         "endpoints-of-certificate": f"endpoints-of-certificate?certificate=alice/pebble/{SHOP['domain']}",

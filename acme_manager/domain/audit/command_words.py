@@ -31,6 +31,7 @@ _ACTIONS_BY_COMMAND = {
     "dns.update": ("dns_credentials.change",),
     "endpoint.add": ("endpoint.change",),
     "endpoint.add_certificate": ("endpoint.monitor_certificate",),
+    "endpoint.import": ("endpoint.change",),
     "host.add": ("host.invite", "host.join"),
     "host.cancel_install": ("host.cancel_invitation",),
     "host.prune": ("host.dismiss",),

@@ -106,7 +106,7 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     Raises AccessDenied, NotFound, InvalidRequest and the errors of `EndpointStore.save`.
     """
     services = current_services().endpoints
-    owner = _resolve_owner(viewer, params.owner)
+    owner = resolve_owner(viewer, params.owner)
     certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
     endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
@@ -162,15 +162,22 @@ async def ensure_monitored(viewer: Viewer, endpoint: MonitoredEndpoint) -> str:
                     "confirmed_addresses",
                 )
             return saved.key
-    (endpoint,) = await _authorize_endpoints(viewer, [endpoint])
-    await services.endpoints.store.save(endpoint.owner, [endpoint], may_confirm=viewer.admin)
-    services.audit.record_action(
-        action="endpoint.change",
-        subject=build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title),
-        detail=describe_save(describe_field_changes(None, _get_audit_fields(endpoint)), is_new=True),
-        **get_current_origin().to_entry_fields(),
-    )
+    await add_endpoints_with_audit(viewer, [endpoint])
     return endpoint.key
+
+
+async def add_endpoints_with_audit(viewer: Viewer, requested: Sequence[MonitoredEndpoint]) -> None:
+    """Add new endpoints of one owner, each with its own audit entry. Raises the errors of `save_endpoint`."""
+    services = current_services()
+    endpoints = await _authorize_endpoints(viewer, requested)
+    await services.endpoints.store.save(endpoints[0].owner, endpoints, may_confirm=viewer.admin)
+    for endpoint in endpoints:
+        services.audit.record_action(
+            action="endpoint.change",
+            subject=build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title),
+            detail=describe_save(describe_field_changes(None, _get_audit_fields(endpoint)), is_new=True),
+            **get_current_origin().to_entry_fields(),
+        )
 
 
 def find_certificate(viewer: Viewer, certificate_key: str) -> Certificate:
@@ -262,7 +269,8 @@ def _complete_certificate_key(viewer: Viewer, owner: str, text: str) -> str:
     return matches[0]
 
 
-def _resolve_owner(viewer: Viewer, requested_owner: str) -> str:
+def resolve_owner(viewer: Viewer, requested_owner: str) -> str:
+    """Return the owner of new endpoints. Raises NotAuthenticated, NotFound and InvalidRequest."""
     viewer.require_login()
     owner = requested_owner or viewer.owner or require_default_owner()
     if not viewer.can_see_owner(owner):

@@ -16,6 +16,7 @@ from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.endpoints.status import split_monitorable_names
 from acme_manager.domain.health.health import HealthLevel
 from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.endpoint_import import ImportEndpointsParams, import_endpoints
 from acme_manager.server.actions.endpoints import (
     MonitorCertificateParams,
     can_change_endpoint,
@@ -130,6 +131,32 @@ async def submit_save_endpoint(viewer: Viewer, form: Form) -> Response:
     )
     status, _is_new = await save_endpoint(viewer, params)
     return redirect_to("endpoint", id=status.endpoint.id, flash="endpoint-saved")
+
+
+@form_page(routes, "endpoints-import")
+async def show_import_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the form for a list of addresses."""
+    viewer.require_login()
+    viewer.require_scope(Scope.CREATE, viewer.owner, "")
+    return await render_page(
+        "endpoints/import.html", viewer, failure=error, form=form, owners=get_owner_choices(viewer)
+    )
+
+
+@show_import_form.on_submit("endpoint.change")
+async def submit_import_endpoints(viewer: Viewer, form: Form) -> Response:
+    """Show the preview of an import, or add the previewed endpoints."""
+    params = ImportEndpointsParams(
+        owner=parse_form_owner(viewer, form),
+        text=form.sent.get("text", ""),
+        allow_untrusted=form.is_checked("allow_untrusted"),
+        confirmed_addresses=form.get_words("confirmed_addresses"),
+        preview=not form.is_checked("confirmed"),
+    )
+    result = await import_endpoints(viewer, params)
+    if params.preview:
+        return await render_page("endpoints/import_preview.html", viewer, params=params, result=result)
+    return redirect_to("endpoints", flash="endpoint-saved")
 
 
 @form_page(routes, "endpoints-of-certificate")

@@ -127,6 +127,7 @@ def _endpoint_scenes(admin: BrowserUser, owner: BrowserUser) -> Iterator[Scene]:
     endpoint_id = build_endpoint_id("web")
     yield Scene("endpoints", admin, "endpoints")
     yield Scene("endpoint", owner, f"endpoint?id={endpoint_id}")
+    yield Scene("endpoints-import", admin, "endpoints-import")
     yield Scene("endpoint-add", admin, "endpoint-form")
     yield Scene("endpoint-remove", owner, f"endpoint-remove?id={endpoint_id}")
     yield Scene("endpoints-of-certificate", owner, "endpoints-of-certificate?certificate=web/public/www.example.test")

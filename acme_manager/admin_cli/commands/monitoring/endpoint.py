@@ -17,6 +17,7 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.files import read_csv_file
 from acme_manager.admin_cli.object_names import (
     format_id,
     format_owner,
@@ -72,6 +73,11 @@ _endpoint_argument = combine_options(
     click.argument("name", metavar="ENDPOINT"),
     click.option("--owner", metavar="OWNER", help="The owner, if several endpoints match."),
 )
+_allow_untrusted_option = click.option(
+    "--allow-untrusted",
+    is_flag=True,
+    help="Accept a certificate that is self-signed, from an unknown CA, or for other names.",
+)
 _check_options = combine_options(
     click.option(
         "--starttls",
@@ -79,11 +85,7 @@ _check_options = combine_options(
         help="Use STARTTLS: smtp, imap, pop3, ldap, postgres, mysql, ftp, xmpp or rdp.",
     ),
     click.option("--agent", metavar="HOST", help="Let the agent on this host connect, not the server."),
-    click.option(
-        "--allow-untrusted",
-        is_flag=True,
-        help="Accept a certificate that is self-signed, from an unknown CA, or for other names.",
-    ),
+    _allow_untrusted_option,
     confirm_address_option,
 )
 
@@ -128,6 +130,45 @@ def add_endpoint(session: Session, /, no_wait: bool, **settings: Any) -> None:
         endpoint, f"Monitoring {endpoint['title']}. For the result: acme-manager endpoint show {endpoint['id']}"
     )
     _print_agent_requirements(endpoint)
+
+
+@group.command("import", examples="acme-manager endpoint import certificates.csv")
+@click.argument("file", metavar="FILE")
+@click.option("--owner", metavar="OWNER", help="Needed only if the server has several owners.")
+@_allow_untrusted_option
+@confirmation_options
+@click.pass_obj
+def import_endpoints(session: Session, /, file: str, yes: bool, **settings: Any) -> None:
+    """Monitor the addresses in a list or a CSV file.
+
+    FILE has one address per line, or a column of addresses and an optional column 'Port'. Use - to paste the text. One
+    confirmation covers all endpoints and their LAN addresses. The usual mail ports imply STARTTLS.
+    """
+    body = {"text": read_csv_file(file), **omit_unset(settings)}
+    result = session.client.post("/endpoints/import", {**body, "preview": True})
+    rows = list(map(_describe_imported_row, result["rows"]))
+    if not result["added"]:
+        session.print_result(result, "\n".join([*rows, "No endpoint was added."]))
+        return
+    lan_warning = "The server will connect to the listed LAN addresses." if result["lan_addresses"] else ""
+    confirm_action(
+        session, f"Add {format_count(result['added'], 'endpoint')}", yes=yes, warning=lan_warning, objects=rows
+    )
+    result = session.client.post("/endpoints/import", {**body, "confirmed_addresses": result["lan_addresses"]})
+    session.print_result(
+        result, f"Added {format_count(result['added'], 'endpoint')}. For the results: acme-manager endpoint list"
+    )
+
+
+def _describe_imported_row(row: JsonObject) -> str:
+    parts = [row["address"]]
+    if row["skipped"]:
+        parts.append(f"skipped: {row['skipped']}")
+    elif row["starttls"]:
+        parts.append(f"STARTTLS for {row['starttls']}")
+    if row["lan_addresses"]:
+        parts.append(f"on the LAN at {' and '.join(row['lan_addresses'])}")
+    return f"Line {row['line']}: {', '.join(filter(None, parts))}"
 
 
 @group.command("add-certificate", examples="acme-manager endpoint add-certificate shop.example.com")

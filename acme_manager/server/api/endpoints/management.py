@@ -17,6 +17,7 @@ from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.times import format_unix_seconds
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
+from acme_manager.server.actions.endpoint_import import EndpointImportResponse, ImportEndpointsParams, import_endpoints
 from acme_manager.server.actions.endpoints import (
     MonitorCertificateParams,
     check_endpoint,
@@ -145,6 +146,19 @@ async def add_endpoint() -> Response:
     viewer = await require_viewer()
     status, is_new = await save_endpoint(viewer, await read_json_body(EndpointParams, strict=True))
     return json_response(_build_endpoint_response(viewer, status), 201 if is_new else 200)
+
+
+@routes.post("/import")
+@describe_route({200: EndpointImportResponse}, body=ImportEndpointsParams, security=ANY_CALLER, problems=_SAVE_PROBLEMS)
+@runs_on_leader("endpoint.change")
+async def import_endpoint_list() -> Response:
+    """Monitor the addresses in a list or a CSV table.
+
+    The usual ports of mail servers and databases imply STARTTLS. Invalid and existing addresses are skipped, with the
+    reason. A token needs the scope `create`.
+    """
+    viewer = await require_viewer()
+    return json_response(await import_endpoints(viewer, await read_json_body(ImportEndpointsParams, strict=True)))
 
 
 @routes.post("/from-certificate")

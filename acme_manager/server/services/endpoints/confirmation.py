@@ -48,6 +48,20 @@ class AddressConfirmations:
         self._require_confirmation(endpoints, resolved)
         return endpoints
 
+    async def find_unconfirmed(
+        self, requested: Sequence[MonitoredEndpoint], *, is_admin: bool
+    ) -> Mapping[str, Sequence[str]]:
+        """Return, by endpoint key, the LAN addresses that the checks skip and that the caller can confirm."""
+        if not (is_admin and self._is_enabled):
+            return {}
+        resolved = await self._checker.resolve_hosts({endpoint.host for endpoint in requested})
+        unconfirmed = {}
+        for endpoint in requested:
+            lan_addresses = filter(is_lan_address, resolved.get(endpoint.host, ()))
+            skipped = filter(self._checker.get_address_policy(endpoint).explain_refusal, lan_addresses)
+            unconfirmed[endpoint.key] = sorted(map(str, skipped))
+        return unconfirmed
+
     def apply_without_lookup(self, requested: MonitoredEndpoint, *, is_admin: bool) -> MonitoredEndpoint:
         """Like `apply`, for a plan. A missing confirmation is noticed only if the host is an IP address."""
         self._authorize(requested, is_admin=is_admin)

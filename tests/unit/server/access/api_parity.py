@@ -76,6 +76,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /endpoints": ["GET /endpoints"],
     "GET /endpoint": ["GET /endpoints/{id}"],
     "POST /endpoint": ["POST /endpoints/{id}/check"],
+    "POST /endpoints-import": ["POST /endpoints/import"],
     "POST /endpoint-form": ["POST /endpoints"],
     "POST /endpoints-of-certificate": ["POST /endpoints/from-certificate"],
     "POST /endpoint-remove": ["DELETE /endpoints/{id}"],

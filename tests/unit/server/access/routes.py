@@ -821,8 +821,12 @@ HOST_PAGES = (
 
 ENDPOINT = {"id": "{endpoint}"}
 NEW_ENDPOINT = {"owner": "shop", "address": "new.shop.example", "agent": HOST}
+ADDRESS_LIST = {"owner": NEW_ENDPOINT["owner"], "text": NEW_ENDPOINT["address"]}
 MONITORED_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}", "agent": HOST}
 ENDPOINT_ROUTES = (
+    Route("POST /api/v1/endpoints/import", WRITERS, json=ADDRESS_LIST),
+    Route("GET /ui/endpoints-import", EDITORS),
+    Route("POST /ui/endpoints-import", EDITORS, form=ADDRESS_LIST | {"confirmed": "on"}),
     Route("POST /api/v1/endpoints", WRITERS, json=NEW_ENDPOINT),
     Route("POST /api/v1/endpoints/from-certificate", WRITERS, json=MONITORED_CERTIFICATE),
     Route(

@@ -53,6 +53,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/events": {"wait": 0},
     "/discovery": {"by": "scan", "id": ALICE.place["seen"], "reason": "known"},
     "/findings": {"by": "scan"},
+    "/endpoints/import": {"owner": OWNER, "text": "new.example", "preview": True},
     "/endpoints/from-certificate": {"certificate": f"{OWNER}/test/host0.example", "agent": "gateway"},
     "/endpoints": {"id": ALICE.place["endpoint"], "owner": OWNER, "address": "new.example", "agent": "gateway"},
     "/endpoint-checks": {"id": ALICE.place["endpoint"], "host": "gateway"},

@@ -102,7 +102,11 @@ async function readFileAsText(file) {
   const bytes = new Uint8Array(await file.arrayBuffer());
   const isDer = bytes[0] === 0x30 && bytes[1] > 0x7f;
   if (isDer) return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
-  return new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8").decode(bytes);
+  try {
+    return new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8", { fatal: true }).decode(bytes);
+  } catch {
+    return new TextDecoder("windows-1252").decode(bytes); // as Excel saves CSV files
+  }
 }
 
 // `<p hidden><input type="file" data-fills="ID">`: puts the text of a file into that field, as if it had been typed.

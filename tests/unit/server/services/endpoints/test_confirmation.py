@@ -116,6 +116,47 @@ async def test_each_form_asks_once(page, query, fields):
         assert await list_confirmed(monitor) == {f"{SHOP}:443": [NAS]}
 
 
+@pytest.mark.parametrize("interface", ["ui", "cli"])
+async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, interface):
+    async def resolve(host):
+        return {ip_address(NAS if host == SHOP else host)}
+
+    text = f"Gerät;Host;Port\nMail;{SHOP};587\nGate;{FIREWALL};\nLocal;127.0.0.1;\nOld;{SHOP};\nURL;https://a:secret@b;"
+    async with open_monitor(common=COMMON) as monitor, serving(monitor.api.app) as server:
+        monkeypatch.setattr(monitor.api.services.endpoints.checker._prober, "resolve", resolve)
+        await monitor.add(confirmed_addresses=[NAS], allow_untrusted=True)
+        await monitor.send("POST", "endpoints/import", {"owner": "alice", "text": text}, status=400)
+        alice = monitor.api.token()
+        preview = await monitor.send("POST", "endpoints/import", {"text": text, "preview": True}, headers=alice)
+        assert NAS not in str(preview)
+        assert "secret" not in str(preview)
+        await monitor.send(
+            "POST", "endpoints/import", {"text": text, "confirmed_addresses": [NAS]}, headers=alice, status=400
+        )
+        if interface == "ui":
+            admin = await administrator(monitor.api)
+            page = await admin.submit(
+                (await admin.get("endpoints-import?owner=alice")).form("endpoints-import"), text=text
+            )
+            assert len(await list_confirmed(monitor)) == 1
+            await admin.submit(page.form("endpoints-import"))
+            shown = page.text
+        else:
+            (tmp_path / "list.csv").write_bytes(text.encode("cp1252"))
+            shown = (
+                await Site(server).run("endpoint", None, "import", str(tmp_path / "list.csv"), "--owner=alice", "-y")
+            ).stderr
+        assert f"at {NAS}" in shown
+        assert {
+            endpoint["address"]: (endpoint["confirmed_addresses"], endpoint["starttls"], endpoint["allow_untrusted"])
+            for endpoint in await monitor.send("GET", "endpoints")
+        } == {
+            f"{SHOP}:443": ([NAS], "", True),
+            f"{SHOP}:587": ([NAS], "smtp", False),
+            f"[{FIREWALL}]:443": ([FIREWALL], "", False),
+        }
+
+
 async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch):
     async def resolve(host):
         return {ip_address(FIREWALL if host == "gate.example.test" else NAS)}

@@ -1,0 +1,170 @@
+"""Finds the addresses in pasted text, or in a spreadsheet's CSV file. The addresses are not validated."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import islice, zip_longest
+from typing import NamedTuple
+
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.endpoints.endpoint import format_host_and_port
+from acme_manager.domain.limits.sizes import MAX_ENDPOINTS_PER_OWNER
+
+_MAX_ROWS = MAX_ENDPOINTS_PER_OWNER + 100  # with titles, headings and comments
+_MAX_CELLS = 50_000
+_DELIMITERS = "\t;,|"
+_HOST_NAME = re.compile(r"(?:[\w*-]+\.)+[^\W\d][\w-]+\.?")
+_HOST_AND_PORT = re.compile(r"(\[[^\]]+\]|[^:]+):[0-9]+")
+_PORT = re.compile(r"([0-9]{1,5})(?:[.,]0+)?")  # spreadsheets may add decimal places
+_PORT_HEADING = re.compile(r"\bports?\b", re.IGNORECASE)
+_ADDRESS_HEADING = re.compile(r"add?ress|url|host|domain|fqdn|endpoint|site|dns|server", re.IGNORECASE)
+
+
+class ListedAddress(NamedTuple):
+    """An address with its line number, starting at 1. `address` is empty for a line without an address."""
+
+    line: int
+    address: str
+
+
+class _Row(NamedTuple):
+    line: int
+    cells: Sequence[str]
+
+    def get_cell(self, column: int | None) -> str:
+        return self.cells[column] if column is not None and column < len(self.cells) else ""
+
+
+def read_address_list(text: str) -> list[ListedAddress]:
+    """Return the addresses, and the lines that have none, except the headings. Raises InvalidRequest.
+
+    A table with headings has one column of addresses, and may have a column "Port". In any other text, each host name,
+    IP address and URL counts, and a number that follows is the port.
+    """
+    rows = _read_rows(text)
+    first_data = next((index for index, row in enumerate(rows) if any(map(_has_addresses, row.cells))), None)
+    if first_data is None:
+        raise InvalidRequest("the text has no address, such as shop.example.com or 192.168.1.20:8443", "text")
+    headings = max(rows[:first_data], key=_rate_as_headings, default=None)
+    if headings is None or _rate_as_headings(headings) < (False, 2):
+        found = (address for row in rows for address in _read_plain_row(row))
+        addresses = list(islice(found, _MAX_ROWS + 1))
+    else:
+        addresses = list(islice(_read_table(headings, rows), _MAX_ROWS + 1))
+    if len(addresses) > _MAX_ROWS:
+        raise _build_size_error()
+    return addresses
+
+
+def _read_rows(text: str) -> list[_Row]:
+    lines = io.StringIO(text.removeprefix("\ufeff"), newline=None).readlines()
+    delimiter = max(_DELIMITERS, key=lambda candidate: sum(candidate in line for line in lines[:_MAX_ROWS]))
+    if text.count(delimiter) + len(lines) > _MAX_CELLS:
+        raise InvalidRequest(f"the table has more than {_MAX_CELLS:,} cells: delete unused rows and columns", "text")
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
+    rows = []
+    line = 1
+    try:
+        for cells in reader:
+            if any(map(str.strip, cells)) and not cells[0].startswith(("# ", "sep=")):
+                rows.append(_Row(line, [cell.strip() for cell in cells]))
+            if len(rows) > _MAX_ROWS:
+                raise _build_size_error()
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise InvalidRequest(f"line {line} is not valid CSV ({error}): check its quotation marks", "text") from None
+    return rows
+
+
+def _build_size_error() -> InvalidRequest:
+    return InvalidRequest(f"an owner can have at most {MAX_ENDPOINTS_PER_OWNER:,} endpoints: shorten the list", "text")
+
+
+def _rate_as_headings(row: _Row) -> tuple[bool, int]:
+    """Return whether a row names the column of addresses, and its number of cells. A title has only one cell."""
+    cell_count = sum(map(bool, row.cells))
+    return cell_count > 1 and any(map(_ADDRESS_HEADING.search, row.cells)), cell_count
+
+
+def _read_table(headings: _Row, rows: Sequence[_Row]) -> Iterator[ListedAddress]:
+    counts = Counter(column for row in rows for column, cell in enumerate(row.cells) if _has_addresses(cell))
+    name_columns = {column for row in rows for column, cell in enumerate(row.cells) if _starts_with_host_name(cell)}
+
+    def rate_column(column: int) -> tuple[bool, bool, int]:
+        # Names go before IP addresses, because certificates are valid for names.
+        return bool(_ADDRESS_HEADING.search(headings.get_cell(column))), column in name_columns, counts[column]
+
+    address_column = max(sorted(counts), key=rate_column)
+    port_columns = (column for column, cell in enumerate(headings.cells) if _PORT_HEADING.search(cell))
+    port_column = next((column for column in port_columns if column != address_column), None)
+    for row in rows:
+        if row is headings:
+            continue
+        cell = row.get_cell(address_column)
+        if not _has_addresses(cell):
+            yield ListedAddress(row.line, "")
+            continue
+        port_cell = row.get_cell(port_column)
+        ports = [port_cell] if _PORT.fullmatch(port_cell) else _split_words(port_cell)
+        for word in filter(_is_address, _split_words(cell)):
+            for port in ports or [""]:
+                yield ListedAddress(row.line, _add_port(word, port))
+
+
+def _read_plain_row(row: _Row) -> Iterator[ListedAddress]:
+    words = _split_words(" ".join(row.cells))
+    if not any(map(_is_address, words)):
+        yield ListedAddress(row.line, "")
+    for word, following in zip_longest(words, words[1:], fillvalue=""):
+        if _is_address(word):
+            yield ListedAddress(row.line, _add_port(word, following if _PORT.fullmatch(following) else ""))
+
+
+def _split_words(text: str) -> list[str]:
+    return text.replace(",", " ").replace(";", " ").split()
+
+
+def _has_addresses(cell: str) -> bool:
+    return any(map(_is_address, _split_words(cell)[:1]))
+
+
+def _starts_with_host_name(cell: str) -> bool:
+    return _HOST_NAME.match(cell.rpartition("://")[2]) is not None
+
+
+def _is_address(word: str) -> bool:
+    if "://" in word:
+        return True
+    host = word.partition("/")[0]
+    with_port = _HOST_AND_PORT.fullmatch(host)
+    if with_port:
+        return not with_port[1].isdigit()  # a time of day
+    return _HOST_NAME.fullmatch(host) is not None or _is_ip_address(host)
+
+
+def _is_ip_address(text: str) -> bool:
+    if text.count(".") == 3 or ":" in text:
+        with suppress(ValueError):
+            ip_address(text.strip("[]"))
+            return True
+    return False
+
+
+def _add_port(address: str, port: str) -> str:
+    """Return an address without a URL's scheme and path, and with the port unless the address has its own port."""
+    scheme, _, rest = address.partition("://")
+    if rest and scheme.lower() in {"http", "https"}:
+        address = rest.partition("/")[0]
+    host = address.partition("/")[0]
+    if "://" in address or _HOST_AND_PORT.fullmatch(host):
+        return address
+    if not port:
+        return host
+    number = _PORT.fullmatch(port)
+    return format_host_and_port(host.strip("[]"), int(number[1])) if number else f"{host}:{port}"
