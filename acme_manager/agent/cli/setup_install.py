@@ -23,6 +23,7 @@ from acme_manager.agent.cli.setup_session import (
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
 from acme_manager.agent.setup.enroller import UnfinishedSetup
+from acme_manager.agent.setup.inventory import renewals
 from acme_manager.agent.setup.new_host import EnrolledEntry
 from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -50,6 +51,7 @@ class InstallPlan:
     certificate_files: Sequence[str] = ()  # that the target reads directly
     reloaded_web_server: str = ""
     web_server_files: Sequence[Path] = ()  # that are edited
+    switches_local_service: bool = False  # with a verification, so that another ACME client can stop
 
 
 def run_install_command(session: SetupSession, prompter: SettingPrompter, make_plan: Callable[[], InstallPlan]) -> int:
@@ -57,8 +59,10 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
     places = session.host.places
     with session.reporting_errors():
         plan = make_plan()
-        record = _build_undo_record(plan, places)
-        print_lines(plan.summary)
+        names = plan.setup.enrollment.names
+        superseded = renewals.find_superseded_certificates(places, names) if plan.switches_local_service else ()
+        record = _build_undo_record(plan, places, renewals.list_renewal_files(superseded))
+        print_lines([*plan.summary, *renewals.describe_planned_stop(superseded, keeps_hooks=True)])
         address_change = session.plan_address_change()
         if address_change:
             print_lines(address_change.describe())
@@ -85,11 +89,12 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
     print(*result.notes, f"\nThe certificate for {record.name} is installed{renewal}.", *result.lines, sep="\n")
     if not result.is_complete:
         return EXIT_NOT_SERVED
+    print_lines(renewals.stop_renewals(places, superseded, keeps_hooks=True))
     places.unfinished_setup.unlink()
     return 0
 
 
-def _build_undo_record(plan: InstallPlan, places: AgentInstallation) -> HostSetupMetadata:
+def _build_undo_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
     return HostSetupMetadata(
         name=plan.setup.enrollment.names[0],
         web_server=plan.reloaded_web_server,
@@ -98,6 +103,7 @@ def _build_undo_record(plan: InstallPlan, places: AgentInstallation) -> HostSetu
         uses=plan.certificate_files,
         was_enabled=is_agent_service_enabled(places),
         permissions=read_service_permissions(places.load_config(pull_only=True)),
+        renewal_files=renewal_files,
     )
 
 

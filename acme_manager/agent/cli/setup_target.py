@@ -19,7 +19,7 @@ from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import UnfinishedSetup
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
-from acme_manager.agent.setup.targets.local import plan_local_target
+from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest, TargetResult
 from acme_manager.agent.setup.targets.remote.plan import plan_destination
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -60,6 +60,7 @@ def plan_target_install(session: SetupSession, target: Target, prompter: Setting
         setup=replace(session.setup, target=target.id, answers=dialogue.retry_values),
         begin=partial(_apply_plan, plan, host.places),
         own_files=plan.own_files,
+        switches_local_service=isinstance(plan, LocalTargetPlan) and bool(plan.settings.check),
     )
 
 

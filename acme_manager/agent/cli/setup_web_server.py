@@ -16,10 +16,6 @@ from acme_manager.agent.cli.setup_session import (
     SetupSession,
 )
 from acme_manager.agent.run import AgentRunResult
-from acme_manager.agent.setup import certbot
-from acme_manager.agent.setup.agent_files import (
-    AgentInstallation,
-)
 from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
@@ -64,6 +60,7 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
         certificate_files=plan.certificate.paths,
         reloaded_web_server=server_name if plan.reloads_web_server else "",
         web_server_files=[edit.path for edit in plan.change.edits],
+        switches_local_service=plan.reloads_web_server,
     )
 
 
@@ -105,7 +102,7 @@ def _apply_plan(plan: HostSetupPlan, host: HostEnroller, interruption: Interrupt
         if not plan.server:
             lines.insert(0, f"  These are its files: {' '.join(plan.certificate.paths)}")
         yield TargetResult(
-            notes=[*describe_comparison(comparison), *_describe_remaining_work(plan, results, outcome, host.places)],
+            notes=[*describe_comparison(comparison), *_describe_remaining_work(plan, results, outcome)],
             lines=lines,
             is_complete=all(result.is_complete for result in results),
         )
@@ -178,17 +175,10 @@ def _describe_manual_steps(plan: HostSetupPlan) -> Iterator[str]:
 
 
 def _describe_remaining_work(
-    plan: HostSetupPlan, results: Sequence[NameResult], outcome: AgentRunResult, places: AgentInstallation
+    plan: HostSetupPlan, results: Sequence[NameResult], outcome: AgentRunResult
 ) -> Iterator[str]:
     if outcome.problems:
         yield "\nThe agent also reported these problems on this host:"
         yield from outcome.problems
-    if plan.reloads_web_server or not plan.server:  # otherwise, the sites may still need certbot's files
-        lineages = certbot.find_superseded_certbot_lineages(
-            places.path, plan.certificate.names, plan.change.previous, plan.change.served_files
-        )
-        if lineages:
-            yield ""
-            yield from certbot.format_stop_renewal_instructions(places.path, lineages)
     if _list_unserved_names(results):
         yield from _describe_manual_steps(plan)

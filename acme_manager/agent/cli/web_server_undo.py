@@ -14,6 +14,7 @@ from acme_manager.agent.setup.agent_files import (
     UndoableHostSetup,
     compute_web_server_undo_edits,
 )
+from acme_manager.agent.setup.inventory.renewals import describe_planned_resumption, resume_renewals
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, read_configured_leaves
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -52,6 +53,11 @@ class WebServerUndo:
         return [edit for change in self.changes.values() for edit in change.edits]
 
     @property
+    def renewal_files(self) -> Sequence[str]:
+        """The files of the other ACME clients' certificates that these setups have replaced."""
+        return sorted({file for setup in self.setups for file in setup.metadata.renewal_files})
+
+    @property
     def summary(self) -> Sequence[str]:
         """The edits, and their effects on clients."""
         lines = list(describe_edits(self.edits))
@@ -63,7 +69,7 @@ class WebServerUndo:
             lines.append(f"\nHTTPS will no longer work for {format_truncated_name_list(names)}.")
         if self.rejections:
             lines.append("\n  - ".join(["\nClients will reject these sites after the undo:", *self.rejections]))
-        return lines
+        return [*lines, *describe_planned_resumption(self.renewal_files)]
 
     def confirm(self, prompter: SettingPrompter, action: str, *, yes: bool, force: bool) -> bool:
         """Return True if the user agrees. Raises Conflict if only `-yes` agrees to certificates that clients reject."""
@@ -91,7 +97,7 @@ class WebServerUndo:
                 unused_modules=[module for setup in metadata for module in setup.modules] if disables_modules else [],
             )
             notes += describe_comparison(_revert_web_server(transaction))
-        return notes
+        return [*notes, *resume_renewals(self.renewal_files)]
 
 
 def plan_web_server_undo(setups: Sequence[UndoableHostSetup], places: AgentInstallation) -> WebServerUndo:

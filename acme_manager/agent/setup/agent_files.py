@@ -361,6 +361,7 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     permissions: ServicePermissions = {}  # before the setup
     description: str = ""  # of a `service change` or `service remove`, without secrets
     changed_service: str = ""  # the key that a local service had before `service change`
+    renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
 
 
 class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,7 +48,7 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
     _HUNG_SEARCHES[:] = filter(Thread.is_alive, _HUNG_SEARCHES)
     if not _HUNG_SEARCHES:
         search = (
-            str(path) for path in _list_config_files(_CONFIG_ROOT) if pattern.search(_read_small_file_or_empty(path))
+            str(path) for path in _list_config_files(_CONFIG_ROOT) if pattern.search(read_small_file_or_empty(path))
         )
         search_thread = Thread(target=lambda: results.append(next(search, "")), daemon=True)
         search_thread.start()
@@ -105,9 +105,9 @@ def _read_service_settings(listener: TcpListener) -> Iterator[bytes]:
     with suppress(OSError):
         paths.update(path for path in _CONFIG_ROOT.iterdir() if _get_first_word(path.name) in service_names)
     for path in paths:
-        yield _read_small_file_or_empty(path)
+        yield read_small_file_or_empty(path)
         if _CONFIG_ROOT in path.parents:
-            yield from map(_read_small_file_or_empty, _list_config_files(path))
+            yield from map(read_small_file_or_empty, _list_config_files(path))
 
 
 def _get_first_word(name: str) -> str:
@@ -142,7 +142,7 @@ class UnmanagedCertificateScanner:
 
 def _find_referenced_certificate_files() -> Iterator[Path]:
     for config_file in _list_config_files(_CONFIG_ROOT):
-        text = _read_small_file_or_empty(config_file)
+        text = read_small_file_or_empty(config_file)
         if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
             yield from (
                 Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))
@@ -160,7 +160,13 @@ def _read_distinct_leaves(paths: Iterable[Path]) -> Mapping[str, LeafCertificate
     return leaves_by_path
 
 
-def _read_small_file_or_empty(path: Path) -> bytes:
+def is_ignored_config_name(name: str) -> bool:
+    """Return True for the name of a file or folder that services don't load, such as a backup."""
+    return bool(_IGNORED_NAMES.fullmatch(name))
+
+
+def read_small_file_or_empty(path: Path) -> bytes:
+    """Return the content of a regular file; empty if the file is unreadable, or too large for a configuration."""
     with suppress(OSError):
         if path.is_file() and 0 < path.stat().st_size <= _MAX_CONFIG_FILE_BYTES:  # files in /proc have no size
             return path.read_bytes()
@@ -169,5 +175,5 @@ def _read_small_file_or_empty(path: Path) -> bytes:
 
 def _list_config_files(root: Path) -> Iterator[Path]:
     for folder, folders, names in os.walk(root):
-        folders[:] = [name for name in folders if not _IGNORED_NAMES.fullmatch(name)]
-        yield from (Path(folder, name) for name in names if not _IGNORED_NAMES.fullmatch(name))
+        folders[:] = [name for name in folders if not is_ignored_config_name(name)]
+        yield from (Path(folder, name) for name in names if not is_ignored_config_name(name))

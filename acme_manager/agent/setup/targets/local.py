@@ -26,6 +26,7 @@ from acme_manager.agent.files.permissions import FileOwnership, read_file_permis
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.old_files import fail_checks_of_old_files
 from acme_manager.agent.setup.targets.dialogue import describe_setting
 from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
 from acme_manager.agent.setup.targets.local_owners import read_key_owner, require_owner_matches_unit
@@ -158,12 +159,15 @@ def deploy_and_verify(
     runner = host.create_agent_runner()
     run = trio.run(partial(runner.deploy_service, key, wait_seconds, force_hook=force_hook))
     outcome = run.services[key]
-    is_complete = not outcome.error and all(check.ok and not check.lacks_chain for check in outcome.checks.values())
+    checks = outcome.checks
+    if isinstance(settings, CertificateExport):
+        checks = fail_checks_of_old_files(host.places, settings.folder, checks)
+    is_complete = not outcome.error and all(check.ok and not check.lacks_chain for check in checks.values())
     lines = [f"  Its files are in {key}."] if isinstance(settings, CertificateExport) else []
     if outcome.error:
         lines.append(f"  The deployment failed: {outcome.error}")
     elif settings.check:
-        lines += starmap(_describe_probe, outcome.checks.items())
+        lines += starmap(_describe_probe, checks.items())
     else:
         lines.append("  No service was verified, because -check has no address.")
     unit = read_hook_answers("java", settings.post_cmd_run).get("service")

@@ -93,7 +93,9 @@ def build_site_listeners(
     for address, group in group_by_address(sites).items():
         site_names = frozenset(name for site in group for name in site.names)
         proxy_protocol = any(address in site.proxy_addresses for site in group)
-        build_listener = partial(Listener, site_names=site_names, proxy_protocol=proxy_protocol)
+        build_listener = partial(
+            Listener, site_names=site_names, proxy_protocol=proxy_protocol, names_by_site=[site.names for site in group]
+        )
         if address in group[0].http_addresses:
             listeners[address] = build_listener(site_names, has_tls=False)
             continue

@@ -134,16 +134,16 @@ def test_summary_says_who_renews_the_certificate(
     assert f"is installed and {promise}." in setup("-web-server=none")[1]
 
 
-def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
-    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("hook", ["", "renew_hook = /bin/copy-to-nas\n"])
+def test_replacing_a_certificate_of_certbot_stops_its_renewal_unless_it_has_a_hook(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hook: str
 ) -> None:
     live = tmp_path / "etc/letsencrypt/live"
+    renewal = live.with_name("renewal")
+    renewal.mkdir(parents=True)
     for lineage, name in (("a.test-0001", "a.test"), ("b.test", "b.test")):
-        write_certificate(live / lineage / "cert.pem", "RSA", [name])
+        (renewal / f"{lineage}.conf").write_text(f"[renewalparams]\n{hook}")
         write_certificate(live / lineage / "fullchain.pem", "RSA", [name])
-    (tmp_path / "run/systemd/system").mkdir(parents=True)
-    (tmp_path / "usr/lib/systemd/system").mkdir(parents=True)
-    (tmp_path / "usr/lib/systemd/system/certbot.timer").touch()
     block = (
         "server {{\n listen 443 ssl; # managed by Certbot\n server_name {0};\n"
         " ssl_certificate {1}/fullchain.pem; # managed by Certbot\n"
@@ -156,11 +156,15 @@ def test_taking_over_from_certbot_says_how_to_stop_it_and_removes_its_comments(
     code, output = setup("-yes")
     assert code == 0, output
     assert "clients that support only RSA can no longer connect" in output
-    assert "  certbot delete --cert-name a.test-0001\n" in output
-    assert "--cert-name b.test" not in output
-    assert "systemctl disable --now certbot.timer" in output
+    assert "certbot delete" not in output
+    assert ("/bin/copy-to-nas" in output) == bool(hook)
+    stopped = [file.stem for file in renewal.iterdir() if "autorenew = False" in file.read_text()]
+    assert stopped == ([] if hook else ["a.test-0001"])
     assert nginx_site.read_text().endswith(other_site)
     assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
+
+    assert setup("-undo", "-yes", "-force")[0] == 0
+    assert {file.read_text() for file in renewal.iterdir()} == {f"[renewalparams]\n{hook}"}
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies only to root")

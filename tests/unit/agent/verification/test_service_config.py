@@ -48,7 +48,7 @@ def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
     with monkeypatch.context() as away:
         away.setattr(
             service_config,
-            "_read_small_file_or_empty",
+            "read_small_file_or_empty",
             lambda path: bytes(reads.append(path) or drive.wait(WAIT_TIMEOUT_SECONDS)),
         )
         for _ in range(3):

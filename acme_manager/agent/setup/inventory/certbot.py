@@ -1,0 +1,128 @@
+"""Reads certbot's certificates, and turns their automatic renewal off and on."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text, select_absolute_paths
+from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, list_hook_programs
+from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
+from acme_manager.agent.setup.web_servers.change import read_text_losslessly
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import Conflict
+
+_DEFAULT_HOME = "etc/letsencrypt"
+_CLI_FILES = (f"{_DEFAULT_HOME}/cli.ini", "root/.config/letsencrypt/cli.ini")
+_HOOK_SETTINGS = ("pre_hook", "renew_hook", "deploy_hook", "post_hook")
+_HOOK_OPTIONS = ("--pre-hook", "--renew-hook", "--deploy-hook", "--post-hook")
+_FALSE_VALUES = frozenset({"false", "no", "off", "0"})
+_CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
+# cli.ini also allows `--name value` and `name: value`.
+_SETTING = re.compile(
+    r"""-*(?P<name>\w[\w.-]*)\s*[=:\s]\s*(?P<quote>'''|\"\"\"|['"]|)(?P<value>.*?)(?P=quote)(?:\s+#.*)?"""
+)
+_PARAMETERS_HEADING = re.compile(r"^[ \t]*\[[ \t]*renewalparams[ \t]*\][^\r\n]*(?P<newline>\r?\n)", re.MULTILINE)
+_AUTORENEW_LINE = re.compile(r"^[ \t]*autorenew[ \t]*=.*\n?", re.MULTILINE)
+
+
+def strip_certbot_comments(text: str) -> str:
+    """Remove the comments that certbot appends to its lines in nginx's configuration."""
+    return _CERTBOT_COMMENT.sub("", text)
+
+
+def get_certbot_lineage_dir(file: Path) -> Path | None:
+    """Return certbot's folder for a certificate (`…/letsencrypt/live/NAME`) if the file is in one."""
+    return file.parent if file.parent.match("letsencrypt/live/*") else None
+
+
+def read_certificates(
+    root: Path, jobs: Sequence[ScheduledJob], used_files: Sequence[Path]
+) -> Iterator[ClientCertificate]:
+    """Yield the certificates in the default folder, and in the folders that certbot's jobs or the services name."""
+    homes = [
+        root / _DEFAULT_HOME,
+        *select_absolute_paths(value for job in jobs for value in job.list_values("--config-dir")),
+        *(file.parents[2] for file in used_files if file.match("live/*/*.pem")),
+    ]
+    job_files = select_absolute_paths(value for job in jobs for value in job.list_values("--config", "-c"))
+    shared_hooks = [
+        hook for file in (*list_matching_paths(root, *_CLI_FILES), *job_files) for hook in _read_hooks(file)
+    ]
+    shared_hooks += [hook for job in jobs for hook in job.list_hooks(*_HOOK_OPTIONS)]
+    for home in dict.fromkeys(homes):
+        folder_hooks = list(_list_folder_hooks(home))
+        for renewal_file in list_matching_paths(home, "renewal/*.conf"):
+            yield _read_certificate(renewal_file, [*_read_hooks(renewal_file), *folder_hooks, *shared_hooks], jobs)
+
+
+def is_autorenew_enabled(renewal_file: Path) -> bool:
+    """Return False if a renewal file turns the automatic renewal off."""
+    return _read_settings(renewal_file).get("autorenew", "").lower() not in _FALSE_VALUES
+
+
+def set_autorenew(renewal_file: Path, *, enabled: bool) -> None:
+    """Set `autorenew`, as `--no-autorenew` does. Raises OSError and Conflict.
+
+    `--force-renewal` ignores the setting, and rewrites the file. That is why an undo can't restore a copy of the file.
+    """
+    if renewal_file.resolve().stat().st_uid != renewal_file.parent.stat().st_uid:
+        raise Conflict("the file and its folder have different owners")  # a link could lead root to any file
+    text = _AUTORENEW_LINE.sub("", read_text_losslessly(renewal_file))
+    heading = _PARAMETERS_HEADING.search(text)
+    if heading is None:
+        raise Conflict("the file has no section [renewalparams]")
+    if not enabled:  # the end of the file may belong to a subsection, such as [[webroot_map]]
+        text = f"{text[: heading.end()]}autorenew = False{heading['newline']}{text[heading.end() :]}"
+    write_config_file_atomically(renewal_file, text.encode("utf-8", "surrogateescape"))
+
+
+def _read_certificate(renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[ScheduledJob]) -> ClientCertificate:
+    settings = _read_settings(renewal_file)
+    home = renewal_file.parents[1]
+    name = renewal_file.stem
+    live_folder = home / "live" / name
+    links = [settings[kind] for kind in ("cert", "privkey", "chain", "fullchain") if settings.get(kind)]
+    return ClientCertificate(
+        client=CERTBOT,
+        name=name,
+        home=str(home),
+        file=settings.get("fullchain") or str(live_folder / "fullchain.pem"),
+        paths=[str(live_folder), settings.get("archive_dir") or str(home / "archive" / name), *links],
+        renewal_file=str(renewal_file),
+        hooks=list(dict.fromkeys(map(str, hooks))),
+        scripts=list_hook_programs(hooks),
+        jobs=list(dict.fromkeys(job.description for job in jobs)),
+        is_renewed=is_autorenew_enabled(renewal_file),
+        needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
+        webroots=_list_webroots(settings) if settings.get("authenticator") == "webroot" else (),
+    )
+
+
+def _list_webroots(settings: Mapping[str, str]) -> Sequence[str]:
+    """Return the folders in `webroot_path`, and in [[webroot_map]], whose keys are domain names."""
+    folders = [folder.strip(" \"'") for folder in settings.get("webroot_path", "").split(",")]
+    folders += [folder for name, folder in settings.items() if "." in name]
+    return list(dict.fromkeys(map(str, select_absolute_paths(folders))))
+
+
+def _read_settings(file: Path) -> Mapping[str, str]:
+    """Return the settings of a renewal file or cli.ini. Old versions of certbot write None for unset values."""
+    matches = (_SETTING.fullmatch(line.strip()) for line in read_settings_text(file).splitlines())
+    return {match["name"].replace("-", "_"): match["value"] for match in matches if match and match["value"] != "None"}
+
+
+def _read_hooks(file: Path) -> Sequence[Hook]:
+    settings = _read_settings(file)
+    return [
+        Hook(settings[name], f"{name.replace('_', ' ')} in {file}") for name in _HOOK_SETTINGS if settings.get(name)
+    ]
+
+
+def _list_folder_hooks(home: Path) -> Iterator[Hook]:
+    for kind in ("pre", "deploy", "post"):
+        for script in list_matching_paths(home, f"renewal-hooks/{kind}/*"):
+            if os.access(script, os.X_OK) and script.is_file() and not script.name.endswith("~"):
+                yield Hook(str(script), f"{kind} hook for all certificates")

@@ -1,0 +1,144 @@
+"""Lists what a migration can propose: one candidate for each certificate in use, and for each site without one."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import attrs
+import msgspec
+from cryptography import x509
+
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
+from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
+from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
+from acme_manager.agent.setup.inventory.survey import HostSurvey
+from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.domain.certificates.client_validation import TrustStore, is_self_issued, validate_as_client
+from acme_manager.domain.certificates.keys import (
+    UNREADABLE_X509,
+    KeyType,
+    describe_public_key,
+    encryption_to_key_type,
+    find_x509_extension,
+)
+from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
+
+
+class HostInventory(msgspec.Struct, frozen=True, kw_only=True):
+    """The candidates of a host. `client_certificates` include the certificates that no service was found to use."""
+
+    candidates: Sequence[Candidate]
+    client_certificates: Sequence[ClientCertificate]
+    problems: Sequence[str]
+    searched: Sequence[str] = SEARCHED_PLACES
+
+
+@attrs.frozen
+class _UsedCertificate:
+    file: Path
+    references: Sequence[PathReference]
+    renewal: ClientCertificate | None = None
+
+
+def take_inventory(places: AgentInstallation) -> HostInventory:
+    """Find the host's unmanaged certificates and its sites without a certificate. Raises ConfigInvalid."""
+    survey = HostSurvey(places)
+    trust = TrustStore(read_trusted_roots(None))
+    problems = list(survey.problems)
+    groups = defaultdict(list)
+    for used in _list_used_certificates(survey):
+        leaf = LeafCertificate.from_certificate(survey.read_chain(used.file)[0])
+        if not leaf.client_only:
+            groups[leaf.names, leaf.key_type].append(used)
+    candidates = []
+    for group in groups.values():
+        try:
+            candidates.append(_build_candidate(survey, group, trust))
+        except UNREADABLE_X509 as error:
+            problems.append(f"the certificate in {group[0].file} can't be read: {error}")
+    candidates += _list_site_candidates(survey)
+    return HostInventory(
+        candidates=sorted((candidate for candidate in candidates if candidate.names), key=lambda item: item.names[0]),
+        client_certificates=survey.client_certificates,
+        problems=problems,
+    )
+
+
+def _list_used_certificates(survey: HostSurvey) -> Iterator[_UsedCertificate]:
+    attributed = set[PathReference]()
+    for certificate in survey.client_certificates:
+        references = survey.select_references(certificate, survey.references)
+        attributed.update(references)
+        if references:
+            yield _UsedCertificate(Path(certificate.file), references, certificate)
+    for reference in survey.references:
+        is_placeholder = reference.real_path.name in PLACEHOLDER_FILE_NAMES
+        if reference not in attributed and not is_placeholder and survey.read_chain(reference.path):
+            yield _UsedCertificate(reference.path, [reference])
+
+
+def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trust: TrustStore) -> Candidate:
+    """Return one candidate for certificates with the same names and key algorithm."""
+    leaf = survey.read_chain(group[0].file)[0]
+    renewals = [used.renewal for used in group if used.renewal]
+    common_names = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    main_names = {*(str(name.value).lower() for name in common_names), *(renewal.name for renewal in renewals)}
+    names = sorted(LeafCertificate.from_certificate(leaf).names, key=lambda name: (name not in main_names, name))
+    key_type = encryption_to_key_type(describe_public_key(leaf.public_key()))
+    reasons = (_find_skip_reason(survey.read_chain(used.file), used.renewal, trust) for used in group)
+    return Candidate(
+        names=_select_valid_names(names, IdentifierType.DNS, IdentifierType.IP),
+        users=survey.list_users(reference for used in group for reference in used.references),
+        key_type=key_type if key_type.upper() in KeyType.__members__ else "",
+        file=str(group[0].file),
+        is_trusted=any(_has_trusted_root(survey.read_chain(used.file), trust) for used in group),
+        renewals=renewals,
+        reason=next(filter(None, reasons), None),
+    )
+
+
+def _has_trusted_root(chain: Sequence[x509.Certificate], trust: TrustStore) -> bool:
+    if len(chain) == 1 and _is_publicly_logged(chain[0]):  # the service has the chain in another file
+        return True
+    return validate_as_client(chain, SystemClock().now(), trust=trust).path[-1] in trust.roots
+
+
+def _is_publicly_logged(leaf: x509.Certificate) -> bool:
+    """Return True if the certificate is in Certificate Transparency logs, as from a public CA or its staging CA."""
+    return find_x509_extension(leaf, x509.PrecertificateSignedCertificateTimestamps) is not None
+
+
+def _find_skip_reason(
+    chain: Sequence[x509.Certificate], renewal: ClientCertificate | None, trust: TrustStore
+) -> SkipReason | None:
+    if is_self_issued(chain[0]) or not (_is_publicly_logged(chain[0]) or _has_trusted_root(chain, trust)):
+        return SkipReason.PRIVATE
+    if renewal is None:
+        return SkipReason.PURCHASED
+    return SkipReason.HOOK if renewal.hooks else None
+
+
+def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
+    """Yield the sites without a certificate, unless another web server, such as a proxy, has their certificate."""
+    taken_names = {name for sites in survey.web_servers for name in sites.covered_names}
+    for sites in survey.web_servers:
+        for site_names in sites.names_by_site:
+            names = [name for name in _select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]
+            taken_names.update(names)
+            yield Candidate(names=names, users=[sites.user], reason=SkipReason.NO_TLS)
+
+
+def _select_valid_names(names: Iterable[str], *types: IdentifierType) -> Sequence[str]:
+    """Return the names that a certificate can have, without patterns and `localhost`."""
+    identifiers = []
+    for name in names:
+        with suppress(InvalidRequest):
+            identifiers.append(parse_identifier(name))
+    return [name.value for name in identifiers if name.type in types and name.value != "localhost"]

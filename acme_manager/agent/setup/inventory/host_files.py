@@ -1,0 +1,55 @@
+"""Reads the files of other programs. Any of these files may be missing, huge, or not a regular file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cryptography import x509
+
+from acme_manager.agent.verification.service_config import read_small_file_or_empty
+from acme_manager.common.util.pki_files import PkiFile
+from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.discovery.pem_files import find_leaf_certificates
+
+_COMMENT_LINE = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
+_HOME_FOLDERS = ("root", "home/*", "var/lib/*")
+
+
+def read_settings_text(path: Path) -> str:
+    """Return the text of a configuration file or script without its comment lines; empty for other files."""
+    content = read_small_file_or_empty(path)
+    if b"\0" in content or content.startswith(b"-----BEGIN"):
+        return ""
+    return _COMMENT_LINE.sub("", re.sub(r"\r\n?", "\n", content.decode("utf-8-sig", "replace")))
+
+
+def read_chain(path: Path) -> Sequence[x509.Certificate]:
+    """Return a service's certificate, followed by the file's other certificates; empty if the file has none."""
+    with suppress(*UNREADABLE_X509):
+        file = PkiFile(read_small_file_or_empty(path), decrypt=False)
+        leaves = find_leaf_certificates(file)
+        if len(leaves) == 1:  # a file with several is a trust store
+            return list(dict.fromkeys([leaves[0].certificate, *file.certificates]))
+    return []
+
+
+def list_matching_paths(folder: Path, *patterns: str) -> list[Path]:
+    """Return the paths below a folder that match any shell pattern, as far as the folders can be read."""
+    paths = list[Path]()
+    for pattern in patterns:
+        with suppress(OSError):
+            paths += sorted(folder.glob(pattern))
+    return paths
+
+
+def find_in_home_folders(root: Path, name: str) -> list[Path]:
+    """Return the files or folders with this name in the home folders of people and services."""
+    return list_matching_paths(root, *(f"{home}/{name}" for home in _HOME_FOLDERS))
+
+
+def select_absolute_paths(words: Iterable[str]) -> list[Path]:
+    """Return the words that are absolute paths."""
+    return [Path(word) for word in words if word.startswith("/")]

@@ -1,0 +1,132 @@
+"""Finds the cron jobs and systemd timers that run an ACME client, and describes the clients' hooks."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text
+from acme_manager.agent.verification.service_config import is_ignored_config_name
+
+_CRONTABS = ("etc/crontab", "etc/cron.d/*", "etc/crontabs/*", "var/spool/cron/*", "var/spool/cron/*tabs/*")
+_CRON_SCRIPTS = ("etc/cron.*ly/*", "etc/periodic/*/*")
+_UNIT_FOLDERS = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")  # in order of precedence
+_TIMER_UNIT = re.compile(r"^Unit\s*=\s*(\S+)", re.MULTILINE)
+_UNIT_SETTING = re.compile(r"^(?:Exec\w+|Environment\w*)\s*=\s*[-+!@:]*(.*)|^(WorkingDirectory=.*)", re.MULTILINE)
+_ABSOLUTE_PATH = re.compile(r"(?<![\w./:$}-])/[\w.@+/-]+")
+_OUTPUT_REDIRECTION = re.compile(r">+\s*\S+")
+_VARIABLE_ASSIGNMENT = re.compile(r"""^\s*(?:export\s+)?(\w+)=(["']?)(.*)\2\s*$""", re.MULTILINE)
+_VARIABLE = re.compile(r"\$\{?(\w+)\}?")
+_SERVICE_COMMAND = re.compile(r"(?:sudo )?(?:\S*/)?(?:systemctl|service|nginx -s)(?: [\w@.-]+){1,4}")
+
+
+class Hook(msgspec.Struct, frozen=True):
+    """A command that a client runs around a renewal. `origin` says where the command is configured."""
+
+    command: str
+    origin: str
+
+    def __str__(self) -> str:
+        """Describe the hook without arguments that may contain secrets."""
+        if _SERVICE_COMMAND.fullmatch(self.command):
+            return f"{self.command} ({self.origin})"
+        program = next((word for word in split_shell_words(self.command) if "=" not in word), "")
+        omission = "" if program == self.command else " ..."
+        return f"{program}{omission} ({self.origin})"
+
+
+class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A cron job or timer, with the words of its command and of the scripts that the command names."""
+
+    description: str
+    words: Sequence[str]
+
+    def runs(self, program: str) -> bool:
+        """Return True if the job names a program."""
+        return any(word.rpartition("/")[2] == program for word in self.words)
+
+    def list_values(self, *options: str) -> list[str]:
+        """Return the values of options or variables, written as `option value` or `option=value`."""
+        values = []
+        for word, following in pairwise([*self.words, ""]):
+            option, separator, value = word.partition("=")
+            if option in options:
+                values.append(value if separator else following)
+        return values
+
+    def list_hooks(self, *options: str) -> list[Hook]:
+        """Return the hooks that the job sets with these options."""
+        return [
+            Hook(command, f"{option} of {self.description}")
+            for option in options
+            for command in self.list_values(option)
+            if command
+        ]
+
+
+def list_hook_programs(hooks: Sequence[Hook]) -> Sequence[str]:
+    """Return the files that these hooks run."""
+    return sorted({word for hook in hooks for word in split_shell_words(hook.command)[:1] if word.startswith("/")})
+
+
+def find_scheduled_jobs(root: Path, programs: Sequence[str]) -> Sequence[ScheduledJob]:
+    """Return the jobs that run one of these programs, directly or in a script."""
+    jobs = []
+    for description, command in (*_list_timers(root), *_list_cron_jobs(root)):
+        paths = map(Path, _ABSOLUTE_PATH.findall(_OUTPUT_REDIRECTION.sub("", command)))
+        scripts = [read_settings_text(path) for path in paths if path.name not in programs]
+        text = "\n".join([command, *scripts]).replace("\\\n", " ")
+        if not any(program in text for program in programs):
+            continue
+        words = [word for line in _expand_variables(text).splitlines() for word in split_shell_words(line)]
+        words += [word for flag, script in pairwise(words) if flag == "-c" for word in split_shell_words(script)]
+        jobs.append(ScheduledJob(description=description, words=words))
+    return jobs
+
+
+def split_shell_words(line: str) -> list[str]:
+    """Split a line as a shell does. With unbalanced quotes, split at whitespace."""
+    lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
+    lexer.whitespace_split = True
+    try:
+        return list(lexer)
+    except ValueError:
+        return line.split()
+
+
+def read_shell_variables(text: str) -> dict[str, str]:
+    """Return the variables that a script sets in lines of their own."""
+    return {name: value.strip() for name, _, value in _VARIABLE_ASSIGNMENT.findall(text)}
+
+
+def _expand_variables(text: str) -> str:
+    variables = read_shell_variables(text)
+    return _VARIABLE.sub(lambda match: variables.get(match[1], match[0]), text)
+
+
+def _list_cron_jobs(root: Path) -> Iterator[tuple[str, str]]:
+    scripts = list_matching_paths(root, *_CRON_SCRIPTS)
+    for path in (*list_matching_paths(root, *_CRONTABS), *scripts):
+        if not is_ignored_config_name(path.name):
+            text = read_settings_text(path)
+            for command in [text] if path in scripts else _expand_variables(text).splitlines():
+                yield f"the cron job in {path}", command
+
+
+def _list_timers(root: Path) -> Iterator[tuple[str, str]]:
+    for timer in list_matching_paths(root, *(f"{folder}/*.wants/*.timer" for folder in _UNIT_FOLDERS[:2])):
+        named_units = _TIMER_UNIT.findall(read_settings_text(timer))
+        service = named_units[-1] if named_units else f"{timer.stem}.service"
+        names = dict.fromkeys([service, re.sub(r"@.*", "@.service", service)])
+        units = [f"{folder}/{name}" for name in names for folder in _UNIT_FOLDERS]
+        drop_ins = list_matching_paths(root, *(f"{_UNIT_FOLDERS[0]}/{name}.d/*.conf" for name in names))
+        files = [*list_matching_paths(root, *units)[:1], *drop_ins]
+        text = "\n".join(map(read_settings_text, files)).replace("\\\n", " ")
+        command = "\n".join(map("".join, _UNIT_SETTING.findall(text)))
+        instance = timer.stem.partition("@")[2]
+        yield f"the timer {timer.name}", command.replace("%i", instance).replace("%I", instance)

@@ -1,0 +1,59 @@
+"""Reads lego's certificates. lego stores no settings, so the hooks and the challenge type come from its jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from acme_manager.agent.setup.inventory.host_files import (
+    find_in_home_folders,
+    list_matching_paths,
+    select_absolute_paths,
+)
+from acme_manager.agent.setup.inventory.jobs import ScheduledJob, list_hook_programs
+from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
+
+_USUAL_HOMES = (".lego", "etc/lego", "var/lib/lego", "var/snap/lego/common/.lego")
+_FILE_SUFFIXES = (".crt", ".key", ".pem", ".pfx")
+_HOOK_OPTIONS = ("--renew-hook", "--run-hook")
+_OTHER_HTTP_PROVIDERS = ("--http.webroot", "--http.memcached-host", "--http.s3-bucket")
+
+
+def read_certificates(
+    root: Path, jobs: Sequence[ScheduledJob], used_files: Sequence[Path]
+) -> Iterator[ClientCertificate]:
+    """Yield the certificates in the usual folders, and in the folders that lego's jobs or the services name."""
+    homes = [*find_in_home_folders(root, ".lego"), *list_matching_paths(root, *_USUAL_HOMES)]
+    for job in jobs:
+        homes += select_absolute_paths(job.list_values("--path", "LEGO_PATH"))
+        homes += [folder / ".lego" for folder in select_absolute_paths(job.list_values("cd", "WorkingDirectory"))]
+    homes += [file.parent.parent for file in used_files if file.parent.name == "certificates"]
+    for home in dict.fromkeys(homes):
+        for metadata_file in list_matching_paths(home, "certificates/*.json"):
+            name = metadata_file.stem.replace("_.", "*.", 1)
+            own_jobs = [job for job in jobs if _may_renew(job, name)]
+            hooks = [hook for job in own_jobs for hook in job.list_hooks(*_HOOK_OPTIONS)]
+            yield ClientCertificate(
+                client=LEGO,
+                name=name,
+                home=str(home),
+                file=str(metadata_file.with_suffix(".crt")),
+                paths=[str(metadata_file.with_suffix(suffix)) for suffix in _FILE_SUFFIXES],
+                hooks=list(dict.fromkeys(map(str, hooks))),
+                scripts=list_hook_programs(hooks),
+                jobs=list(dict.fromkeys(job.description for job in own_jobs)),
+                needs_port_80=any(map(_listens_on_port_80, own_jobs)),
+                webroots=[folder for job in own_jobs for folder in job.list_values("--http.webroot")],
+            )
+
+
+def _may_renew(job: ScheduledJob, name: str) -> bool:
+    """Return False if the job is only for other names. A variable can stand for any name."""
+    domains = [domain for value in job.list_values("--domains", "-d") for domain in value.lower().split(",")]
+    return not domains or name in domains or any("$" in domain for domain in domains)
+
+
+def _listens_on_port_80(job: ScheduledJob) -> bool:
+    if not job.list_values("--http") or job.list_values(*_OTHER_HTTP_PROVIDERS):
+        return False
+    return any(address.endswith(":80") for address in job.list_values("--http.port") or [":80"])

@@ -1,0 +1,81 @@
+"""The results of a host's inventory. Paths are strings, because an unfinished migration stores these structures."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+import msgspec
+
+CERTBOT = "certbot"
+ACME_SH = "acme.sh"
+LEGO = "lego"
+
+
+class SkipReason(enum.StrEnum):
+    """Why a candidate is not selected by default."""
+
+    NO_TLS = "no_tls"
+    PURCHASED = "purchased"
+    PRIVATE = "private"
+    HOOK = "hook"
+
+
+class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate of another ACME client."""
+
+    client: str
+    name: str  # as the client's commands expect it
+    home: str  # the client's folder, with all its certificates
+    file: str  # has the certificate and its chain
+    paths: Sequence[str]  # the files and folders that a renewal updates
+    names: Sequence[str] = ()
+    renewal_file: str = ""  # has the client's settings for this certificate
+    hooks: Sequence[str] = ()  # described without arguments, which may contain secrets
+    scripts: Sequence[str] = ()  # part of the renewal, so not users of the certificate
+    jobs: Sequence[str] = ()  # such as "the cron job in /etc/cron.d/lego"
+    is_renewed: bool = True
+    needs_port_80: bool = False  # the client listens there during a renewal
+    webroots: Sequence[str] = ()  # the folders below which the client writes its HTTP-01 responses
+
+    def __str__(self) -> str:
+        return f"{self.client}'s certificate {self.name}"
+
+
+class FileUser(msgspec.Struct, frozen=True, kw_only=True):
+    """A service that is configured with a certificate's files. Either `web_server` or `target` is set."""
+
+    service: str
+    location: str  # usually a configuration file
+    web_server: str = ""  # a key of WEB_SERVERS, if a site has the certificate
+    target: str = ""  # the ID of the catalogue's target for this service
+
+    def __str__(self) -> str:
+        return f"{self.service} ({self.location})"
+
+
+class Candidate(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate that is in use, or a site without a certificate. The main name is first."""
+
+    names: Sequence[str]
+    users: Sequence[FileUser]
+    key_type: str = ""  # such as `ec256`; empty if there is no key of a type that the server generates
+    file: str = ""
+    is_trusted: bool = False
+    renewals: Sequence[ClientCertificate] = ()  # several, if sites use duplicates such as NAME and NAME-0001
+    reason: SkipReason | None = None
+
+    @property
+    def web_servers(self) -> Sequence[str]:
+        """The web servers whose sites need the certificate."""
+        return sorted({user.web_server for user in self.users if user.web_server})
+
+    @property
+    def targets(self) -> Sequence[str]:
+        """The catalogue's targets for the other users."""
+        return sorted({user.target for user in self.users if user.target})
+
+    @property
+    def hooks(self) -> Sequence[str]:
+        """The hooks that no longer run for this certificate once its client stops renewing."""
+        return list(dict.fromkeys(hook for renewal in self.renewals for hook in renewal.hooks))

@@ -1,0 +1,122 @@
+"""Searches a host's configuration files, scripts and listening processes for the paths of certificates and keys."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from threading import Event, Thread
+
+import attrs
+
+from acme_manager.agent.setup.inventory.host_files import read_settings_text
+from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
+from acme_manager.agent.setup.inventory.model import FileUser
+from acme_manager.agent.verification.listeners import TcpListener, find_tcp_listeners, read_process_file
+from acme_manager.agent.verification.service_config import is_ignored_config_name
+
+SEARCH_TIMEOUT_SECONDS = 60.0
+_CONFIG_FOLDERS = ("etc", "usr/local/etc", "usr/local/bin", "usr/local/sbin", "var/spool/cron")
+_APPLICATION_FOLDERS = ("opt", "srv")  # these can be huge, so only some files are read
+_MAX_APPLICATION_DEPTH = 2
+_APPLICATION_SUFFIXES = (".cfg", ".conf", ".env", ".ini", ".properties", ".sh", ".toml", ".xml", ".yaml", ".yml")
+_CERTIFICATE_SUFFIXES = (".pem", ".crt", ".cer", ".cert", ".key", ".pfx")
+_RELEVANT_TEXT = re.compile(r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates")
+_ABSOLUTE_PATH = re.compile(r"(?:(?<![\w.@+/*}-])|(?<=file://))(?P<path>/[\w.@+*-][\w.@+*/-]{0,1000})(?P<mount>:/)?")
+_POLICY_FOLDERS = frozenset({"apparmor.d", "selinux"})  # these name files without reading them
+_MAIL_SERVICES = frozenset({"postfix", "dovecot"})
+_FOLDERS_WITHOUT_IMPLICIT_USE = frozenset({"ssl", "pki", "alternatives", *_MAIL_SERVICES})
+SEARCHED_PLACES = (
+    *(f"/{folder}" for folder in _CONFIG_FOLDERS),
+    f"configuration files up to {_MAX_APPLICATION_DEPTH} folders below /opt and /srv",
+    "the arguments, variables and container mounts of listening processes",
+)
+
+
+@attrs.frozen
+class PathReference:
+    """A path in a service's settings. A container can read everything below a path that `is_mount`."""
+
+    path: Path
+    user: FileUser
+    is_mount: bool = False
+    real_path: Path = attrs.field(init=False)
+
+    @real_path.default
+    def _resolve_links(self) -> Path:
+        return Path(os.path.realpath(self.path))
+
+
+def search_references(root: Path) -> tuple[Sequence[PathReference], bool]:
+    """Return the references, and whether the search has finished in time. A network drive can block forever."""
+    references = list[PathReference]()
+    finished = Event()
+
+    def search() -> None:
+        references.extend(_search_processes(root))
+        references.extend(_search_files(root))
+        finished.set()
+
+    thread = Thread(target=search, daemon=True)
+    thread.start()
+    thread.join(SEARCH_TIMEOUT_SECONDS)
+    is_complete = finished.is_set()
+    return list(references), is_complete
+
+
+def get_service_name(listener: TcpListener) -> str:
+    """Return the name of a listener's service, which is usually also the name of its folder in /etc."""
+    return "postfix" if listener.program == "master" else str(listener)
+
+
+def _search_files(root: Path) -> Iterator[PathReference]:
+    mail_settings = read_effective_mail_settings(root)
+    for name in (*_CONFIG_FOLDERS, *_APPLICATION_FOLDERS):
+        for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
+            folder_name = file.relative_to(root / name).parts[0]
+            service = file.name if folder_name.startswith(("systemd", "default", "sysconfig", "cron")) else folder_name
+            user = _build_user(service, str(file))
+            if not file.name.endswith(_CERTIFICATE_SUFFIXES):
+                yield from _find_paths(mail_settings.get(file, read_settings_text(file)), user)
+            elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises
+                yield PathReference(file, user)  # the service may read the link by default, or by a relative path
+
+
+def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
+    for folder, subfolders, names in os.walk(top):
+        subfolders[:] = sorted(name for name in set(subfolders) - _POLICY_FOLDERS if not is_ignored_config_name(name))
+        if is_application_folder:
+            selected = [name for name in names if name.endswith((*_APPLICATION_SUFFIXES, *_CERTIFICATE_SUFFIXES))]
+            if len(Path(folder).relative_to(top).parts) == _MAX_APPLICATION_DEPTH:
+                subfolders.clear()
+        else:
+            selected = [name for name in names if name == ".env" or not is_ignored_config_name(name)]
+        yield from (Path(folder, name) for name in sorted(selected))
+
+
+def _search_processes(root: Path) -> Iterator[PathReference]:
+    if not (root / "proc/self").exists():
+        return
+    for service, listener in {get_service_name(listener): listener for listener in find_tcp_listeners()}.items():
+        if listener.service.container:
+            user = FileUser(service=service, location="a mount", target="container")
+            for line in read_process_file(listener, "mountinfo").decode(errors="replace").splitlines():
+                yield PathReference(Path(line.split()[3]), user, is_mount=True)
+        elif not listener.network:
+            settings = read_process_file(listener, "cmdline") + read_process_file(listener, "environ")
+            words = settings.decode(errors="replace").split("\0")
+            # A service that a hook has restarted inherits the hook's variables.
+            text = "\n".join(word for word in words if not word.startswith(("RENEWED_", "PWD=", "OLDPWD=")))
+            yield from _find_paths(text, _build_user(service, "arguments or variables"))
+
+
+def _build_user(service: str, location: str) -> FileUser:
+    return FileUser(service=service, location=location, target="mail" if service in _MAIL_SERVICES else "files")
+
+
+def _find_paths(text: str, user: FileUser) -> Iterator[PathReference]:
+    if _RELEVANT_TEXT.search(text):
+        for path, mount in dict.fromkeys(_ABSOLUTE_PATH.findall(text)):
+            if _RELEVANT_TEXT.search(path):
+                yield PathReference(Path(path), user, is_mount=bool(mount))

@@ -1,0 +1,78 @@
+"""Reads which certificates the sites of this host's web servers have."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.setup.inventory.model import FileUser
+from acme_manager.agent.setup.new_host import list_running_config_files
+from acme_manager.agent.setup.web_servers.change import PlannedConfigFiles, WebServerDriver
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
+from acme_manager.domain.certificates.wildcards import is_name_covered
+
+PLACEHOLDER_FILE_NAMES = frozenset({"ssl-cert-snakeoil.pem", "localhost.crt"})  # from Debian's and Red Hat's packages
+
+
+@attrs.frozen(kw_only=True)
+class WebServerSites:
+    """One web server's certificate files, names and configuration files."""
+
+    user: FileUser
+    certificate_files: Collection[Path]
+    names_by_site: Sequence[Sequence[str]]
+    covered_names: Collection[str]  # that get a certificate for that name
+    folder: Path
+    loaded_files: Collection[str]  # by any instance, with links resolved
+
+    def ignores(self, config_file: Path) -> bool:
+        """Return True for a file in the web server's folder that the configuration does not include."""
+        return config_file.is_relative_to(self.folder) and os.path.realpath(config_file) not in self.loaded_files
+
+
+def read_web_server_sites(name: str, server: WebServerDriver) -> WebServerSites:
+    """Read the configuration that setup would edit. Raises AcmeManagerError."""
+    server.require_safe_to_run(())
+    files = PlannedConfigFiles()
+    listeners = server.read_listeners(files, NewCertificate(names=(), paths=[os.devnull]))
+    certificate_files = {
+        certificate.path
+        for listener in listeners.values()
+        for site_name in (*listener.names, UNKNOWN_NAME)
+        for certificate in listener.select_certificates(site_name)
+    }
+    loaded_files = [*server.list_code_files(files), *files.accessed_paths]
+    loaded_files += [path for paths in list_running_config_files(server.process_names) for path in paths]
+    main_file = server.locate_main_file()
+    has_own_folder = main_file.parent.name in {*server.process_names, "conf"}
+    return WebServerSites(
+        user=FileUser(service=server.kind.name, location=str(main_file), web_server=name),
+        certificate_files=sorted(certificate_files),
+        names_by_site=list(_group_names_by_site(listeners.values())),
+        covered_names=_list_covered_names(listeners.values(), has_own_acme_client=name == "caddy"),
+        folder=main_file.parent if has_own_folder else main_file,
+        loaded_files=set(map(os.path.realpath, loaded_files)),
+    )
+
+
+def _list_covered_names(listeners: Collection[Listener], *, has_own_acme_client: bool) -> set[str]:
+    def is_covered(name: str, listener: Listener) -> bool:
+        certificates = listener.select_certificates(name)
+        has_tls_site = listener.has_tls and name in listener.site_names
+        if has_tls_site and (has_own_acme_client or any("$" in str(file.path) for file in certificates)):
+            return True  # the certificate is chosen at run time
+        real = (certificate for certificate in certificates if certificate.path.name not in PLACEHOLDER_FILE_NAMES)
+        return any(is_name_covered(certificate.names, name) for certificate in real)
+
+    names = {name for listener in listeners for name in listener.names}
+    return {name for name in names if any(is_covered(name, listener) for listener in listeners)}
+
+
+def _group_names_by_site(listeners: Collection[Listener]) -> Iterator[Sequence[str]]:
+    """Yield the names of each site. HAProxy has no sites, so each name is a group."""
+    for listener in listeners:
+        yield from listener.names_by_site or [[name] for name in sorted(listener.site_names)]

@@ -1,0 +1,296 @@
+"""The inventory of a host, and stopping its other ACME clients."""
+
+from __future__ import annotations
+
+import base64
+import os
+from pathlib import Path
+from threading import Event
+
+import msgspec
+import pytest
+from cryptography import x509
+
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory import host as inventory
+from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
+from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
+from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification.probe import TlsProbeResult
+from tests.support.self_signed import write_certificate
+from tests.unit.agent.certbot_files import CA, leaf, write
+from tests.unit.agent.setup.nginx_site import use_nginx_site
+
+LIVE = "ROOT/etc/letsencrypt/live/a.test"
+RENEWAL = "etc/letsencrypt/renewal/a.test.conf"
+STOPPED = "autorenew = False"
+
+
+class Host:
+    """The files of a host with nginx. In their texts, ROOT stands for the host's root folder."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.places = AgentInstallation(root)
+
+    def write(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            write(self.root, {name: text if "-----" in text else text.replace("ROOT", str(self.root))})
+            (self.root / name).chmod(0o755)
+
+    def add_lineage(self, *names: str, settings: str = "authenticator = nginx\n", suffix: str = "") -> str:
+        lineage = names[0] + suffix
+        archived = f"etc/letsencrypt/archive/{lineage}/fullchain1.pem"
+        renewal = f"etc/letsencrypt/renewal/{lineage}.conf"
+        self.write({archived: leaf(names=names) + CA, renewal: f"version = 2.1.0\n[renewalparams]\n{settings}"})
+        return self.link(f"etc/letsencrypt/live/{lineage}/fullchain.pem", archived)
+
+    def link(self, name: str, target: str) -> str:
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).symlink_to(self.root / target)
+        return str(self.root / name)
+
+    def add_site(self, names: str, file: str = "") -> None:
+        listen = f"listen 443 ssl; ssl_certificate {file};" if file else "listen 80;"
+        existing = (self.root / "etc/nginx/sites").read_text()
+        self.write({"etc/nginx/sites": f"{existing}server {{ server_name {names}; {listen} }}\n"})
+
+    def list_candidates(self) -> list[Candidate]:
+        found = inventory.take_inventory(self.places)
+        assert not found.problems
+        return msgspec.json.decode(msgspec.json.encode(found.candidates), type=list[Candidate])
+
+    def stop(self) -> str:
+        certificates = survey.HostSurvey(self.places).client_certificates
+        return "\n".join(renewals.stop_renewals(self.places, certificates)).replace(str(self.root), "")
+
+    def is_stopped(self) -> bool:
+        return STOPPED in (self.root / RENEWAL).read_text()
+
+
+@pytest.fixture(name="host")
+def fixture_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    write(tmp_path, {"etc/nginx/sites": ""})
+    use_nginx_site(monkeypatch, tmp_path / "etc/nginx/sites")
+    monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(sites, "list_running_config_files", lambda _: [])
+    monkeypatch.setattr(inventory, "read_trusted_roots", lambda _: [x509.load_pem_x509_certificate(CA.encode())])
+    return Host(tmp_path)
+
+
+def test_each_certificate_in_use_and_each_plain_site_is_one_candidate(host: Host) -> None:
+    host.add_site("www.a.test", host.add_lineage("www.a.test", "a.test"))
+    host.add_site("a.test", host.add_lineage("www.a.test", "a.test", suffix="-0001"))
+    host.add_site("a.test www.a.test")
+    host.add_site("plain.test www.plain.test localhost ~^x 10.0.0.1")
+    host.add_lineage("unused.test")
+    host.write({"etc/ssl/bought.crt": leaf(names=("bought.test",))})
+    host.add_site("bought.test", "ROOT/etc/ssl/bought.crt")
+    for name, file in {
+        "own.test": host.root / "etc/ssl/own.pem",
+        "new.test": host.root / "etc/ssl/ssl-cert-snakeoil.pem",
+        "managed.test": host.places.get_certificate_dir() / "managed.crt",
+    }.items():
+        write_certificate(file, "RSA", [name])
+        host.add_site(name, str(file))
+    host.write({"etc/postfix/main.cf": f"smtpd_tls_cert_file={host.add_lineage('mail.test')}\n"})
+
+    assert [
+        (" ".join(found.names), found.key_type, *found.web_servers, *found.targets, len(found.renewals), found.reason)
+        for found in host.list_candidates()
+    ] == [
+        ("bought.test", "ec256", "nginx", 0, SkipReason.PURCHASED),
+        ("mail.test", "ec256", "mail", 1, None),
+        ("new.test", "", "nginx", 0, SkipReason.NO_TLS),
+        ("own.test", "rsa2048", "nginx", 0, SkipReason.PRIVATE),
+        ("plain.test www.plain.test", "", "nginx", 0, SkipReason.NO_TLS),
+        ("www.a.test a.test", "ec256", "nginx", 2, None),
+    ]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {RENEWAL: '[renewalparams]\nrenew_hook = "TOKEN=secret push --to a,b secret"\n'},
+        {RENEWAL: "[renewalparams]\npre_hook = None\npost_hook = push\n"},
+        {"etc/letsencrypt/cli.ini": "\ufeffdeploy-hook = push secret\r\n# pre-hook = other\r\n"},
+        {"root/.config/letsencrypt/cli.ini": "--post-hook push\n"},
+        {
+            "etc/letsencrypt/renewal-hooks/deploy/push": f"scp {LIVE}/*.pem nas:",
+            "etc/letsencrypt/renewal-hooks/pre/a~": "",
+        },
+        {RENEWAL: "[renewalparams]\nrenew_hook = ROOT/usr/local/bin/push\n", "usr/local/bin/push": f"cp {LIVE}/* /x"},
+        {"var/spool/cron/crontabs/root": "0 3 * * * certbot renew --deploy-hook 'push secret'\n"},
+    ],
+)
+def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: dict[str, str]) -> None:
+    host.add_site("a.test", host.add_lineage("a.test"))
+    host.write(files)
+    (candidate,) = host.list_candidates()
+    (hook,) = candidate.hooks
+    assert (candidate.reason, candidate.targets) == (SkipReason.HOOK, [])
+    assert "push" in hook
+    assert "secret" not in hook
+    assert hook in "".join(renewals.describe_planned_stop(candidate.renewals))
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("etc/mosquitto/conf.d/tls.conf", f"keyfile {LIVE}/privkey.pem"),
+        ("etc/app.ini", "cert=file://ROOT/etc/letsencrypt/archive/a.test/fullchain1.pem"),
+        ("etc/app/linked.conf", "cert ROOT/etc/ssl/link.pem"),
+        ("etc/app/copied.conf", "cert ROOT/etc/ssl/copy.pem"),
+        ("etc/exim4/tls", "tls_certificate = ROOT/etc/letsencrypt/live/${tls_sni}/fullchain.pem"),
+        ("etc/ejabberd/ejabberd.yml", "certfiles: [ROOT/etc/letsencrypt/live/*/*.pem]"),
+        ("etc/cron.daily/push", f"rsync -L {LIVE}/ nas:"),
+        ("srv/app/compose.yml", "volumes: [ROOT/etc/letsencrypt:/certs:ro]"),
+        ("etc/nginx/nginx.conf", f"stream {{ server {{ ssl_certificate {LIVE}/fullchain.pem; }} }}"),
+    ],
+)
+def test_certbot_stops_only_when_the_last_user_is_gone(host: Host, file: str, text: str) -> None:
+    certificate = host.add_lineage("a.test")
+    host.link("etc/ssl/link.pem", certificate)
+    host.write({file: text, f"{file}.bak": text, "etc/ssl/copy.pem": Path(certificate).read_text()})
+    assert f"(/{file})" in host.stop()
+    assert not host.is_stopped()
+    host.write({file: f"# {text}", "etc/other.conf": f"{LIVE}-0001/cert.pem ROOT/etc/letsencrypt"})
+    assert "certbot no longer renews" in host.stop()
+    assert host.is_stopped()
+
+
+def test_link_in_the_folder_of_a_service_is_a_use(host: Host) -> None:
+    host.link("etc/cockpit/ws-certs.d/a.cert", host.add_lineage("a.test"))
+    assert "used by cockpit" in host.stop()
+
+
+def test_overridden_mail_settings_are_no_use(host: Host) -> None:
+    file = host.add_lineage("a.test", settings="authenticator = standalone\n")
+    host.write(
+        {
+            "etc/postfix/main.cf": f"smtpd_tls_cert_file =\n  {file}\n",
+            "etc/dovecot/dovecot.conf": "!include conf.d/*.conf\n!include_try local.conf\n",
+            "etc/dovecot/conf.d/10-ssl.conf": f"ssl_cert = <{file}\n",
+            "etc/dovecot/conf.d/20-sni.conf": f"local_name a.test {{\n ssl_cert = <{file}\n}}\n",
+        }
+    )
+    assert len(host.list_candidates()[0].users) == 3
+    host.write(
+        {
+            "etc/postfix/main.cf": f"smtpd_tls_cert_file = {file}\nsmtpd_tls_chain_files = /new.pem\n",
+            "etc/dovecot/local.conf": "ssl_cert = </new.pem\n",
+        }
+    )
+    assert "used by dovecot (/etc/dovecot/conf.d/20-sni.conf)." in host.stop()
+    assert renewals.list_port_80_certificates(host.places)
+    host.write({"etc/dovecot/conf.d/20-sni.conf": ""})
+    host.stop()
+    assert not renewals.list_port_80_certificates(host.places)
+
+
+def test_unfinished_search_stops_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.add_lineage("a.test")
+    released = Event()
+    monkeypatch.setattr(references, "SEARCH_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(references, "_search_files", lambda _: released.wait(60) and ())
+    output = host.stop()
+    released.set()
+    assert "did not finish" in output
+    assert not host.is_stopped()
+
+
+def test_undo_resumes_only_the_renewals_that_were_on(host: Host) -> None:
+    settings = "authenticator = webroot\nwebroot_path = /srv/a,\n[[webroot_map]]\nwww.a.test = /srv/www\n"
+    host.add_lineage("a.test", settings=settings)
+    host.add_lineage("off.test", settings="autorenew = no\n")
+    certificates = survey.HostSurvey(host.places).client_certificates
+    assert certificates[0].webroots == ["/srv/a", "/srv/www"]
+    files = renewals.list_renewal_files(certificates)
+    host.stop()
+    assert (host.root / RENEWAL).read_text().endswith(f"[renewalparams]\n{STOPPED}\n{settings}")
+    assert list(renewals.describe_planned_resumption(files)) == ["certbot will renew its certificate a.test again."]
+    assert not renewals.resume_renewals(files)
+    assert survey.HostSurvey(host.places).client_certificates == certificates
+
+
+def test_copy_of_acme_sh_is_found_with_its_hook_and_job(host: Host) -> None:
+    command = base64.b64encode(b"systemctl reload nginx").decode()
+    host.write(
+        {
+            "root/.acme.sh/account.conf": "CERT_HOME='ROOT/data'\n",
+            "data/a.test_ecc/fullchain.cer": leaf(names=("a.test",)) + CA,
+            "data/a.test_ecc/a.test.csr.conf": "[ req ]\n",
+            "data/a.test_ecc/a.test.conf": (
+                "Le_Domain='a.test'\nLe_Webroot='no'\nLe_PreHook=''\nLe_RealFullChainPath='ROOT/etc/ssl/a.pem'\n"
+                f"Le_ReloadCmd='__ACME_BASE64__START_{command}__ACME_BASE64__END_'\n"
+            ),
+            "etc/ssl/a.pem": leaf(names=("a.test",), age=70) + CA,
+            "var/spool/cron/root": '7 0 * * * "ROOT/root/.acme.sh"/acme.sh --cron --home "ROOT/root/.acme.sh"',
+        }
+    )
+    host.add_site("a.test", "ROOT/etc/ssl/a.pem")
+    (candidate,) = host.list_candidates()
+    assert candidate.renewals[0].needs_port_80
+    assert [hook.partition(" in ")[0] for hook in candidate.hooks] == ["systemctl reload nginx (Le_ReloadCmd"]
+    host.write({"etc/nginx/sites": ""})
+    output = host.stop()
+    assert "with the cron job in /var/spool/cron/root." in output
+    assert "run: acme.sh --home /root/.acme.sh --remove -d a.test --ecc" in output
+
+
+@pytest.mark.parametrize(
+    ("files", "job", "needs_port_80"),
+    [
+        (
+            {"etc/cron.d/tls": "0 3 * * * root lego --path=ROOT/tls -d '*.a.test' --dns x renew"},
+            "/etc/cron.d/tls",
+            False,
+        ),
+        (
+            {
+                "etc/systemd/system/timers.target.wants/tls.timer": "[Timer]\n",
+                "etc/systemd/system/tls.service": "[Service]\nExecStart=-ROOT/renew\n",
+                "renew": 'DIR="ROOT/tls"\n/usr/bin/lego --path "$DIR" \\\n --http -d "$1" renew\n',
+            },
+            "the timer tls.timer",
+            True,
+        ),
+    ],
+)
+def test_job_of_lego_and_a_leftover_snippet_are_named(
+    host: Host, files: dict[str, str], job: str, *, needs_port_80: bool
+) -> None:
+    host.write(
+        {
+            "tls/certificates/_.a.test.crt": leaf(names=("*.a.test",)) + CA,
+            "tls/certificates/_.a.test.json": "{}",
+            "etc/cron.d/other": "0 3 * * * root lego -d b.test --http renew",
+            "etc/nginx/snippets/tls.conf": "ssl_certificate ROOT/tls/certificates/_.a.test.crt;",
+            **files,
+        }
+    )
+    output = host.stop()
+    assert f"{job}.\n" in output
+    assert "/etc/cron.d/other" not in output
+    assert "/etc/nginx/snippets/tls.conf still names the old files" in output
+    assert bool(renewals.list_port_80_certificates(host.places)) == needs_port_80
+
+
+@pytest.mark.parametrize(
+    ("folder", "export_delay", "is_served"), [(LIVE, 60, False), ("ROOT/new", 60, True), (LIVE, -60, True)]
+)
+def test_same_certificate_from_an_older_file_is_not_served(
+    host: Host, monkeypatch: pytest.MonkeyPatch, folder: str, export_delay: int, *, is_served: bool
+) -> None:
+    old = Path(host.add_lineage("a.test"))
+    host.write(
+        {"new/fullchain.pem": old.read_text(), "etc/postfix/main.cf": f"smtpd_tls_cert_file = {folder}/{old.name}"}
+    )
+    os.utime(host.root / "new/fullchain.pem", (0, old.stat().st_ctime + export_delay))
+    listener = TcpListener(LocalServiceId(), "master", "127.0.0.1", 25, frozenset())
+    monkeypatch.setattr(old_files, "find_tcp_listeners", lambda: [listener])
+    checks = dict.fromkeys(["localhost:25/smtp", "localhost:993"], TlsProbeResult(ok=True, serial="1"))
+    smtp, imap = old_files.fail_checks_of_old_files(host.places, host.root / "new", checks).values()
+    assert (smtp.ok, imap.ok) == (is_served, True)
+    assert (str(old) in smtp.message) != is_served
