@@ -178,6 +178,7 @@ def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     _, subcommand, *flags = shlex.split(entry["post_cmd_run"])
     assert subcommand == "setup"
+    monkeypatch.setattr(WebServerDriver, "is_running", True)
     commands = []
     monkeypatch.setattr(change, "run_host_command", commands.append)
     assert setup_host.main(flags) == 0
