@@ -63,3 +63,8 @@ def get_started(session: Session, dismiss: tuple[str, ...], restore: tuple[str, 
     session.print_list(checklist["steps"], _COLUMNS, empty="")
     open_steps = [f"{step['title']}. {step['description']}" for step in checklist["steps"] if step["status"] == "open"]
     print_note(f"Next: {open_steps[0]}" if open_steps else "No step is left.")
+    if any(step["step"] == "certificate" and step["status"] == "open" for step in checklist["steps"]):
+        print_note(
+            "Do you have certificates already? Once there is an issuer, 'acme-manager host add' migrates a host from "
+            "certbot, acme.sh or lego. 'acme-manager endpoint import FILE' monitors a list of other sites and devices."
+        )

@@ -277,7 +277,7 @@ class DiscoveredCertificateStatus(enum.StrEnum):
     """The relation of a discovered certificate to the certificates that this server manages."""
 
     UNMANAGED = "unknown"
-    REPLACED = "old"  # managed and renewed, but clients still get this older certificate
+    OUTDATED = "old"  # managed and renewed, but clients still get this older certificate
     IGNORED = "known"  # a user has chosen to ignore it
     MANAGED = "ours"
 
@@ -339,13 +339,17 @@ def classify_discovered_certificate(
     managed = origin
     if not managed and (served_times or not any(record.is_from_ct_log for record in records)):
         managed = successor
+    if managed is not None and origin is None:
+        # Nothing deploys a successor to the places of another program's certificate, so there is no grace period.
+        is_in_use = any(record.served or record.program for record in records)
+        return DiscoveredCertificateStatus.OUTDATED if is_in_use else DiscoveredCertificateStatus.MANAGED
     if managed is not None:
-        is_current = origin is not None and normalize_serial(origin.serial) == records[0].serial
+        is_current = normalize_serial(managed.serial) == records[0].serial
         # Hosts get a day, or until the expiry.
         grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
         is_served_late = bool(served_times) and max(served_times) > grace_end
         return (
-            DiscoveredCertificateStatus.REPLACED
+            DiscoveredCertificateStatus.OUTDATED
             if is_served_late and not is_current
             else DiscoveredCertificateStatus.MANAGED
         )

@@ -54,7 +54,7 @@ _CSV_COLUMNS = (
 )
 VERDICT_BADGES = {
     DiscoveredCertificateStatus.UNMANAGED: (Severity.WARN, "Unmanaged"),
-    DiscoveredCertificateStatus.REPLACED: (Severity.WARN, OUTDATED_ON_HOST_LABEL),
+    DiscoveredCertificateStatus.OUTDATED: (Severity.WARN, OUTDATED_ON_HOST_LABEL),
     DiscoveredCertificateStatus.IGNORED: (Severity.QUIET, "Ignored"),
     DiscoveredCertificateStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
 }

@@ -90,7 +90,7 @@ _STATUSES_BY_VERDICT: Mapping[DiscoveredCertificateStatus, DiscoveredStatus] = {
     DiscoveredCertificateStatus.UNMANAGED: DiscoveredStatus.UNMANAGED,
     DiscoveredCertificateStatus.IGNORED: DiscoveredStatus.IGNORED,
     DiscoveredCertificateStatus.MANAGED: DiscoveredStatus.MANAGED,
-    DiscoveredCertificateStatus.REPLACED: DiscoveredStatus.OUTDATED,
+    DiscoveredCertificateStatus.OUTDATED: DiscoveredStatus.OUTDATED,
 }
 
 

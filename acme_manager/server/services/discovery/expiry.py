@@ -22,8 +22,8 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.transitions import StablePeriod, compute_coarse_version
 
 _UNMANAGED_ADVICE = "Replace the certificate with a managed certificate, or ignore it if no client depends on it."
-_REPLACED_ADVICE = "Deploy the managed certificate for the same names, and reload the service."
-_WATCHED_VERDICTS = frozenset({DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.REPLACED})
+_OUTDATED_ADVICE = "Deploy the managed certificate for the same names, and reload the service."
+_WATCHED_VERDICTS = frozenset({DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.OUTDATED})
 _MAX_CACHED_VIEWERS = 1000
 
 
@@ -119,7 +119,7 @@ def _build_problem(entry: DiscoveryEntry, now: datetime) -> HealthProblem:
         datetime.fromtimestamp(details.ends, UTC),
         now,
         places=format_truncated_name_list(entry.served),
-        advice=_REPLACED_ADVICE if entry.verdict is DiscoveredCertificateStatus.REPLACED else _UNMANAGED_ADVICE,
+        advice=_OUTDATED_ADVICE if entry.verdict is DiscoveredCertificateStatus.OUTDATED else _UNMANAGED_ADVICE,
     )
     return HealthProblem(
         kind=SubjectKind.DISCOVERED,

@@ -73,6 +73,8 @@ _MAX_CHANGES_PER_DAY = 4 * _MAX_OBSERVATIONS
 _MAX_IGNORED_CERTIFICATES = 1000
 _STORAGE_SHARDS = 1024
 _MAX_NOTIFIED_CERTIFICATES = 1000  # for which the owners are looked up
+_MAX_CACHED_VIEWERS = 1000
+_REMAINING_VERDICTS = frozenset({DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.OUTDATED})
 
 
 def _merge_observations(stored: DiscoveredCertificate, shared: DiscoveredCertificate) -> DiscoveredCertificate:
@@ -174,6 +176,10 @@ class DiscoveryInventory:
     _dirty_certificates: set[str] = attrs.field(factory=set, init=False)  # to classify again
     _entries: dict[str, DiscoveryEntry] = attrs.field(factory=dict, init=False)  # by certificate
     _rows: Sequence[DiscoveryEntry] = attrs.field(default=(), init=False)  # the same entries, the most urgent first
+    # By the viewer's access and the version of the teams. Valid for the current `_rows`.
+    _remaining_counts: dict[tuple[CertificateAccessFilter, int], Counter[DiscoveredCertificateStatus]] = attrs.field(
+        factory=dict, init=False
+    )
     _notifications_version: tuple[int, ...] = attrs.field(default=(), init=False)  # of their inputs
     # Keyed by owner; None stands for the administrators.
     _new_by_owner: Mapping[str | None, Sequence[DiscoveryEntry]] = attrs.field(factory=dict, init=False)
@@ -376,6 +382,19 @@ class DiscoveryInventory:
         await self.classify_changed_certificates()
         return await self.filter_by_access(access, self._rows)
 
+    async def count_remaining(self, access: CertificateAccessFilter) -> Counter[DiscoveredCertificateStatus]:
+        """Return the numbers of visible certificates that are unmanaged, or in use although they have a successor."""
+        await self.classify_changed_certificates()
+        cache = self._remaining_counts
+        key = (access, self.deps.state.teams.change_count)
+        if key not in cache:
+            rows = [row async for row in CooperativeIterator(self._rows) if row.verdict in _REMAINING_VERDICTS]
+            visible = await self.filter_by_access(access, rows) if rows else ()
+            if len(cache) >= _MAX_CACHED_VIEWERS:
+                cache.clear()
+            cache[key] = Counter(row.verdict for row in visible)
+        return cache[key]
+
     async def get_discovered_certificate(self, access: CertificateAccessFilter, certificate_id: str) -> DiscoveryEntry:
         """Return a discovered certificate by its ID, the `certificate` field of its observations. Raises NotFound."""
         for entry in await self.list_visible_certificates(access):
@@ -431,6 +450,7 @@ class DiscoveryInventory:
             # The order of `sort_key`. Two passes with plain keys are several times faster than one pass with tuples.
             entries_by_id = [self._entries[certificate] for certificate in sorted(self._entries)]
             self._rows = sorted(entries_by_id, key=_rank_entry)
+            self._remaining_counts = {}
 
     def _classify_observations(self, observations: Sequence[DiscoveredCertificate], now: int) -> DiscoveryEntry:
         first = observations[0]
@@ -452,7 +472,7 @@ class DiscoveryInventory:
         verdict = classify_discovered_certificate(observations, issued, newer, ignore_rule, now)
         related = (
             (issued or newer)
-            if verdict in {DiscoveredCertificateStatus.MANAGED, DiscoveredCertificateStatus.REPLACED}
+            if verdict in {DiscoveredCertificateStatus.MANAGED, DiscoveredCertificateStatus.OUTDATED}
             else None
         )
         replaced = verdict is DiscoveredCertificateStatus.MANAGED and issued is None

@@ -13,7 +13,7 @@ from acme_manager.server.services.catalogue.row import is_long_lifetime, is_shor
 from acme_manager.server.services.discovery.inventory import DiscoveryEntry
 
 _REPORTED_VERDICTS = frozenset(
-    {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.IGNORED, DiscoveredCertificateStatus.REPLACED}
+    {DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.IGNORED, DiscoveredCertificateStatus.OUTDATED}
 )
 
 

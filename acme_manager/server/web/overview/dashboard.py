@@ -135,6 +135,7 @@ async def show_overview_page() -> Response:
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=max(0, sum(map(is_about_certificates, visible.alerts)) - MAX_LISTED_GROUPS),
         silences=[(silence, can_manage_silences(viewer, silence.owner)) for silence in list_visible_silences(viewer)],
+        remaining={} if viewer.public else await services.discovery.count_remaining(viewer.read_access),
         expiry=expiry,
         chart=ExpiryChart(expiry),
         next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),

@@ -81,9 +81,9 @@ def test_classification_depends_on_location_and_managed_certificates(
 def test_expired_certificate_in_use_has_no_grace_period() -> None:
     now = int(END.timestamp()) + 60
     just_issued = make_managed("99", now - 30)
-    assert classify_discovered_certificate([make_discovered(now, **ON_PORT)], None, just_issued, None, now) == "old"
+    assert classify_discovered_certificate([make_discovered(now, **ON_PORT)], just_issued, None, None, now) == "old"
     assert (
-        classify_discovered_certificate([make_discovered(now - 120, **ON_PORT)], None, just_issued, None, now) == "ours"
+        classify_discovered_certificate([make_discovered(now - 120, **ON_PORT)], just_issued, None, None, now) == "ours"
     ), "it was valid when it was seen"
 
 

@@ -110,6 +110,31 @@ async def test_certificate_with_a_managed_successor_is_called_replaced() -> None
         assert (found["verdict"], found["replaced"]) == ("ours", True)
 
 
+async def test_overview_counts_a_certificate_until_nothing_uses_it():
+    async with open_api() as api:
+        alice = await owner(api)
+        admin = await administrator(api)
+        headers = api.token(Scope.REPORT)
+
+        async def report(**location):
+            body = {"by": "scan", "complete": True, "found": [{"certificate": pem(SHOP), **location}]}
+            assert (await api.client.post("/api/v1/findings", json=body, headers=headers)).status_code == 204
+
+        await report(place="web1:443")
+        assert "1 unmanaged certificate" in (await alice.get()).id("remaining").text
+        assert not (await (await owner(api, username="bob")).get()).root.all(id="remaining")
+        assert "Migrate a host" in (await admin.get()).id("existing-certificates").text
+        await api.harness.certificates.request(
+            ALICE, certificate_params(domain="shop.example.com", san="www.shop.example.com")
+        )
+        await api.services.discovery.refresh_notifications()
+        assert "1 outdated certificate" in (await alice.get()).id("remaining").text
+        assert not (await alice.json("findings")).json[0]["replaced"]
+        await report(file="web1:/etc/old.pem")
+        assert not (await alice.get()).root.all(id="remaining")
+        assert (await alice.json("findings")).json[0]["replaced"]
+
+
 async def test_expired_certificate_is_marked_and_found_by_key_type():
     expired = make_certificate("old.example.com", "old.example.com", by="Other CA", ends=NOW - timedelta(days=3))
     async with open_api() as api:
