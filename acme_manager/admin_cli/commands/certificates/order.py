@@ -367,7 +367,7 @@ def _has_reused_validation(client: ApiClient, reference: CertificateRef) -> bool
         steps = {step["step"] for attempt in attempts[:1] for step in attempt["steps"]}
         if "validated" in steps and "challenge presented" not in steps:
             challenge: str = client.get("/certificates/details", reference.query)["challenge"]
-            return challenge.startswith(("http:", "dns:"))
+            return challenge not in {"", "http: none"}  # such a CA never validates
     return False
 
 
