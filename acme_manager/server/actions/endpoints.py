@@ -80,10 +80,16 @@ def _build_search_text(status: EndpointStatus) -> str:
 def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:
     """Return the visible endpoints of a managed certificate, the worst health first."""
     registry = current_services().endpoints.registry
-    statuses = () if viewer.public else registry.list_current_statuses_of_certificate(certificate_key)
-    visible = (status for status in statuses if registry.is_accessible(status.endpoint, viewer.read_access))
-    deployments = (status for status in visible if status.is_deployment_of(certificate_key))
+    statuses = registry.list_current_statuses_of_certificate(certificate_key)
+    deployments = (status for status in statuses if is_visible_deployment(viewer, certificate_key, status))
     return sorted(deployments, key=lambda status: status.sort_key)
+
+
+def is_visible_deployment(viewer: Viewer, certificate_key: str, status: EndpointStatus) -> bool:
+    """Return True if an endpoint is a deployment of a certificate, and the viewer may see the endpoint."""
+    if viewer.public or not status.is_deployment_of(certificate_key):
+        return False
+    return current_services().endpoints.registry.is_accessible(status.endpoint, viewer.read_access)
 
 
 def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> CertificateId | None:

@@ -21,10 +21,10 @@ from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.audit.wiring import build_audit_log
 from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
+from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
-from acme_manager.server.services.impact.holders import MonitoredEndpoints
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.server.services.leader.wiring import LeaderServices, build_leader_services

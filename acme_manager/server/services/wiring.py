@@ -57,6 +57,7 @@ from acme_manager.server.services.collections.synchronizer import CollectionDeps
 from acme_manager.server.services.core import CorePorts, CoreServices, build_core
 from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.dane.wiring import build_tlsa_monitor
+from acme_manager.server.services.deployments.collector import DeploymentCollector
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.discovery.wiring import build_discovery_inventory
@@ -161,6 +162,7 @@ class Services:
     operations: BulkOperations
     drills: ReplacementDrills
     key_compromise: KeyCompromiseActions
+    deployments: DeploymentCollector
     downloads: DownloadedCopies
     impact: ImpactAnalyzer
     update_impact: UpdateAnalyzer
@@ -210,6 +212,7 @@ class _AdministrationServices:
     access: AccessServices
     enrollment: HostEnrollment
     host_access: HostAccessInspector
+    deployments: DeploymentCollector
     downloads: DownloadedCopies
     impact: ImpactServices
     preflight: PreflightChecker
@@ -381,7 +384,8 @@ def _build_administration(
     )
     enrollment = build_host_enrollment(deps, access)
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
-    impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, endpoints)
+    deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
+    impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, deployments)
     preflight = build_preflight_checker(deps, core.activity.attempts, core.limits, core.certificates.authorization)
     moves = _build_certificate_moves(deps, core, owners)
     schedule_interrupted_requests(deps, core.orders, core.certificates, moves, access)
@@ -407,6 +411,7 @@ def _build_administration(
         access=access,
         enrollment=enrollment,
         host_access=host_access,
+        deployments=deployments,
         downloads=downloads,
         impact=impact,
         preflight=preflight,
@@ -539,6 +544,7 @@ def _collect_services(
         operations=features.bulk.operations,
         drills=features.bulk.drills,
         key_compromise=features.bulk.key_compromise,
+        deployments=administration.deployments,
         downloads=administration.downloads,
         impact=administration.impact.analyzer,
         update_impact=administration.impact.updates,
@@ -580,7 +586,7 @@ def _build_impact_analysis(
     core: CoreServices,
     downloads: DownloadedCopies,
     acme_clients: AcmeClientQueries,
-    endpoints: EndpointRegistry,
+    deployments: DeploymentCollector,
 ) -> tuple[ImpactServices, HostAccessInspector]:
     """Create the analyzer and the inspector, which need each other."""
 
@@ -615,7 +621,7 @@ def _build_impact_analysis(
         revocations=core.revocation.actions,
         reports=core.host_reports,
         fetches=core.activity.fetches,
-        endpoints=endpoints,
+        deployments=deployments,
     )
     return impact, host_access
 

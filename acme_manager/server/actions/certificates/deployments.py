@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -10,19 +11,17 @@ from msgspec.structs import replace
 from acme_manager.common.util.paging import Page, PageRequest, SortKey, select_page
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_host_page_url
-from acme_manager.domain.deployments.deployment import Deployment
+from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.status import Status, describe_client_copy, describe_download, describe_health
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.actions.endpoints import list_certificate_endpoints
+from acme_manager.server.actions.endpoints import is_visible_deployment
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.catalogue.views import CatalogueEntry
+from acme_manager.server.services.deployments.collector import Place
 from acme_manager.server.services.deployments.entries import (
-    build_acme_client_deployment,
-    build_endpoint_deployment,
     build_host_deployment,
 )
 from acme_manager.server.services.hosts.status.catalogue import get_deployment_sort_key
@@ -61,8 +60,8 @@ async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: Page
         section = _BEFORE_HOSTS if severity.needs_attention else _AFTER_HOSTS
         return section, severity.rank, row.deployment.place, row.deployment.kind.value, row.deployment.actor
 
+    others = sorted(await _list_rows_without_agent(viewer, entry), key=get_sort_key)
     hosts = await current_services().hosts.catalogue.list_rows_with_certificate(entry.key)
-    others = sorted(_iter_rows_without_agent(viewer, entry), key=get_sort_key)
     problem_count = sum(row.status.severity.needs_attention for row in others)
     rows: list[DeploymentRow | HostRow] = [*others[:problem_count], *hosts, *others[problem_count:]]
     page = select_page(rows, get_sort_key, request)
@@ -79,47 +78,39 @@ async def mark_copy_unused(viewer: Viewer, certificate_id: CertificateId, place:
     await services.downloads.mark_unused(certificate, " ".join(place.split()), viewer.actor)
 
 
-def _iter_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> Iterator[DeploymentRow]:
-    certificate = entry.certificate
-    now = current_services().clock.now()
-    if certificate.renewer is Renewer.CLIENT:
-        deployment = build_acme_client_deployment(certificate, now)
-        yield DeploymentRow(deployment=deployment, status=describe_client_copy(entry.condition))
-    if viewer.public:
-        return
-    endpoint_rows = {
-        status.endpoint.key: _build_endpoint_row(status, certificate)
-        for status in list_certificate_endpoints(viewer, certificate.key)
-    }
-    for download in current_services().downloads.list_statuses(certificate, now):
-        row = DeploymentRow(deployment=download.deployment, status=describe_download(download))
-        endpoint_row = endpoint_rows.pop(download.deployment.endpoint_key, None)
-        yield row if endpoint_row is None else _merge_monitored_copy(row, endpoint_row)
-    yield from endpoint_rows.values()
-
-
-def _merge_monitored_copy(copy: DeploymentRow, endpoint: DeploymentRow) -> DeploymentRow:
-    """Return one row for a download and its address. What a handshake has shown replaces what is assumed."""
-    observed = endpoint.deployment
-    deployment = replace(
-        copy.deployment,
-        evidence=observed.evidence,
-        last_seen=observed.last_seen,
-        versions=observed.versions,
-        service=observed.place,
-        actor="",
+async def _list_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> list[DeploymentRow]:
+    places = await current_services().deployments.list_places_without_agent(
+        entry.certificate, partial(is_visible_deployment, viewer, entry.key)
     )
-    is_only_reminded = copy.status.severity.needs_attention and not endpoint.status.severity.needs_attention
-    return replace(endpoint, deployment=deployment, status=copy.status if is_only_reminded else endpoint.status)
+    return [
+        DeploymentRow(
+            deployment=place.deployment,
+            status=_describe_place(place, entry),
+            page=place.endpoint.endpoint.page if place.endpoint else "",
+        )
+        for place in places
+        if not viewer.public or place.deployment.kind is PlaceKind.ACME_CLIENT
+    ]
 
 
-def _build_endpoint_row(endpoint: EndpointStatus, certificate: Certificate) -> DeploymentRow:
+def _describe_place(place: Place, entry: CatalogueEntry) -> Status:
+    """Return the status of a place. A monitored copy has its endpoint's status, unless only the copy has a problem."""
+    statuses = []
+    if place.deployment.kind is PlaceKind.ACME_CLIENT:
+        statuses.append(describe_client_copy(entry.condition))
+    if place.endpoint is not None:
+        statuses.append(_describe_endpoint(place.endpoint))
+    if place.download is not None:
+        statuses.append(describe_download(place.download))
+    return next((status for status in statuses if status.severity.needs_attention), statuses[0])
+
+
+def _describe_endpoint(endpoint: EndpointStatus) -> Status:
     status = describe_health(endpoint.health)
     if status.severity is Severity.QUIET:
         gaps = [endpoint.state.error, *endpoint.state.skipped_parts]
         status = replace(status, message=next(filter(None, gaps), ""))
-    deployment = build_endpoint_deployment(endpoint, certificate)
-    return DeploymentRow(deployment=deployment, status=status, page=endpoint.endpoint.page)
+    return status
 
 
 def _build_host_row(host: HostRow, certificate: Certificate) -> DeploymentRow:

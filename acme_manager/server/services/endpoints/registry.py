@@ -129,8 +129,8 @@ class EndpointRegistry:
         return self.endpoints.page_of_owner(owner, slice(0))[1]
 
     def get_last_status(self, key: str) -> EndpointStatus | None:
-        """Return the result of an endpoint's last check. Its health may be old."""
-        return self._statuses.get(key.rpartition("/")[2])
+        """Return the result of an endpoint's last check, with the health at this moment."""
+        return self._get_current_status(key.rpartition("/")[2], self._deps.clock.now())
 
     def iter_all_statuses(self) -> Iterator[EndpointStatus]:
         """Yield the statuses of all owners, in no particular order. The caller may wait between items."""

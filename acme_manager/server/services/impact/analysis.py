@@ -168,7 +168,9 @@ class ImpactAnalyzer:
         return [
             holder
             for holder in await self.list_holders(certificate)
-            if holder.requested_name in names or not is_name_covered(all_names, holder.requested_name)
+            if holder.is_manual_copy
+            or holder.requested_name in names
+            or not is_name_covered(all_names, holder.requested_name)
         ]
 
     async def list_affected_records(
@@ -251,9 +253,10 @@ class ImpactAnalyzer:
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
         can_follow = action is ImpactAction.RENAME and self.deps.ring.get_data_format() >= formats.OBJECT_IDENTITIES
+        holders = await self.holders.group_holders(certificate, now)
         dependents = []
         for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items():
-            async for holder in CooperativeIterator(await self.holders.list_holders(certificate, relation, now)):
+            async for holder in CooperativeIterator(holders[relation]):
                 if can_follow and holder.follows_rename:
                     continue
                 gets_new_version = (
@@ -283,10 +286,11 @@ class ImpactAnalyzer:
     ) -> list[Dependent]:
         """Return the holders of unexpired versions that become invalid, through a revocation or a retired root."""
         now = self.deps.clock.now()
+        holders = await self.holders.group_holders(certificate, now)
         return [
             holder.predict(outage, now)
             for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items()
-            for holder in await self.holders.list_holders(certificate, relation, now)
+            for holder in holders[relation]
             if any(
                 is_affected(serial) and (expiry is None or expiry > now) for serial, expiry in holder.versions.items()
             )
@@ -310,11 +314,11 @@ class ImpactAnalyzer:
 
     async def list_holders(self, certificate: Certificate) -> list[Holder]:
         """Return the hosts and clients that have any version of a certificate."""
-        now = self.deps.clock.now()
+        holders = await self.holders.group_holders(certificate, self.deps.clock.now())
         return [
             holder
             for relation in get_outages(ObjectKind.CERTIFICATE, ImpactAction.REVOKE)
-            for holder in await self.holders.list_holders(certificate, relation, now)
+            for holder in holders[relation]
         ]
 
     async def list_other_users(self, certificate: Certificate, host: HostReport) -> list[str]:

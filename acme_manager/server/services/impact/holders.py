@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Protocol
 
 import attrs
 import msgspec
@@ -15,20 +14,17 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
-from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.deployments.collector import DeploymentCollector, Place
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.deployments.entries import (
     build_acme_client_deployment,
-    build_endpoint_deployment,
     build_host_deployment,
 )
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
@@ -36,7 +32,6 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.effects import Outage
 from acme_manager.server.services.impact.model import Dependent, DependentKind
-from acme_manager.server.services.state.references import ReferenceIndex
 from acme_manager.server.services.state.tables import ObservableTable
 
 _DEPENDENT_KINDS = {
@@ -46,23 +41,20 @@ _DEPENDENT_KINDS = {
     PlaceKind.SCRIPT: DependentKind.API_CLIENT,
     PlaceKind.MANUAL_DOWNLOAD: DependentKind.API_CLIENT,
 }
-
-
-class MonitoredEndpoints(Protocol):
-    """What the impact analysis needs to know about monitored endpoints."""
-
-    def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
-        """Return the endpoints that serve a managed certificate, or should serve it."""
-
-    def get_last_status(self, key: str) -> EndpointStatus | None:
-        """Return the result of an endpoint's last check."""
+_RELATIONS = {
+    PlaceKind.HOST: Relation.HOST_HAS_CERTIFICATE,
+    PlaceKind.ENDPOINT: Relation.ENDPOINT_SERVES_CERTIFICATE,
+    PlaceKind.ACME_CLIENT: Relation.ACME_CLIENT_HAS_CERTIFICATE,
+    PlaceKind.SCRIPT: Relation.API_CLIENT_HAS_CERTIFICATE,
+    PlaceKind.MANUAL_DOWNLOAD: Relation.PERSON_HAS_CERTIFICATE,
+}
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """A host, client or monitored endpoint with versions of a certificate.
 
     - `versions`: the expiry of each version that it has installed or serves, by serial number; None if unknown.
-    - `requested_name`: the only name that an endpoint needs; empty for other holders.
+    - `requested_name`: the name that an endpoint or a monitored copy is checked for; empty for other holders.
     - `token_ids`: the tokens with which a host has reported, or an API client has downloaded.
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
     - `is_connected`: its agent keeps an event stream open, and so learns of a new version immediately.
@@ -127,55 +119,34 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HolderFinder:
-    """Reads from the records that refer to a certificate which versions their hosts, clients and endpoints have."""
+    """Turns the places of a certificate into holders."""
 
-    references: ReferenceIndex
+    deployments: DeploymentCollector
     reports: HostReportRegistry
-    fetches: CertificateFetchLog
     downloads: DownloadedCopies
     clock: Clock
     token_users: TokenUsers
     authorization: CertificateAuthorizer
     acme_clients: AcmeClientQueries
-    endpoints: MonitoredEndpoints
 
-    async def list_holders(self, certificate: Certificate, relation: Relation, now: datetime) -> list[Holder]:
-        """Return the holders with a relation to a certificate. Offline hosts count: their services keep running."""
-        if relation is Relation.HOST_HAS_CERTIFICATE:
-            return [
-                self.build_host_holder(host, installed, certificate, now)
-                async for host, installed in CooperativeIterator(self.reports.list_holdings(certificate))
-            ]
-        if relation in {Relation.API_CLIENT_HAS_CERTIFICATE, Relation.PERSON_HAS_CERTIFICATE}:
-            is_manual = relation is Relation.PERSON_HAS_CERTIFICATE
-            return [holder for holder in self.iter_api_clients(certificate) if holder.is_manual_copy is is_manual]
-        keys = set[str]()
-        for name in (certificate.key, *list_version_keys(certificate)):
-            keys.update(await self.references.find_keys(relation, name))
-        holders: list[Holder] = []
-        async for key in CooperativeIterator(sorted(keys)):
-            holders += self._iter_holders_in_record(certificate, relation, key, now)
+    async def group_holders(self, certificate: Certificate, now: datetime) -> Mapping[Relation, Sequence[Holder]]:
+        """Return the places that have any version of a certificate, by their relation to the certificate."""
+        holders = {relation: list[Holder]() for relation in _RELATIONS.values()}
+        async for place in CooperativeIterator(await self.deployments.list_places(certificate)):
+            if place.held_versions:
+                holders[_RELATIONS[place.deployment.kind]].append(self._build_holder(place, certificate, now))
         return holders
 
-    def _iter_holders_in_record(
-        self, certificate: Certificate, relation: Relation, key: str, now: datetime
-    ) -> Iterator[Holder]:
-        if relation is Relation.ACME_CLIENT_HAS_CERTIFICATE:
+    def _build_holder(self, place: Place, certificate: Certificate, now: datetime) -> Holder:
+        holder = Holder.from_deployment(place.deployment, certificate)
+        if place.holding is not None:
+            return self._add_host_abilities(holder, *place.holding, now)
+        if place.endpoint is not None:
+            return replace(holder, versions=place.held_versions, requested_name=place.endpoint.endpoint.requested_name)
+        if place.deployment.kind is PlaceKind.ACME_CLIENT:
             token = self.acme_clients.find_effective_token(certificate.acme_account)
-            orders_again = token is not None and self.authorization.may_request_again(token, certificate)
-            yield replace(build_acme_client_holder(certificate, now), orders_again=orders_again)
-        elif relation is Relation.ENDPOINT_SERVES_CERTIFICATE:
-            yield from self._iter_endpoint(certificate, key)
-        else:
-            raise ValueError(f"{relation} has an outage, but no holders")
-
-    def _iter_endpoint(self, certificate: Certificate, key: str) -> Iterator[Holder]:
-        status = self.endpoints.get_last_status(key)
-        if status is None:
-            return
-        holder = Holder.from_deployment(build_endpoint_deployment(status, certificate), certificate)
-        if holder.versions:
-            yield replace(holder, requested_name=status.endpoint.requested_name)
+            return replace(holder, orders_again=token is not None and self._can_request_again([token], certificate))
+        return holder
 
     def iter_api_clients(self, certificate: Certificate) -> Iterator[Holder]:
         """Yield the scripts and people that have downloaded a certificate."""
@@ -207,14 +178,15 @@ class HolderFinder:
         for installed in host.report.certificates:
             certificate = certificates.get(installed.build_certificate_key(host.owner))
             if certificate is not None:
-                holders.append(self.build_host_holder(host, installed, certificate, now))
+                holder = Holder.from_deployment(build_host_deployment(host, installed, certificate), certificate)
+                holders.append(self._add_host_abilities(holder, host, installed, now))
         return holders
 
-    def build_host_holder(
-        self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, now: datetime
+    def _add_host_abilities(
+        self, holder: Holder, host: HostReport, installed: InstalledCertificate, now: datetime
     ) -> Holder:
-        """Return a host as the holder of a certificate that the host reports."""
-        holder = Holder.from_deployment(build_host_deployment(host, installed, certificate), certificate)
+        """Return a holder with what the host's agent and tokens can do automatically."""
+        certificate = holder.certificate
         has_only_current_version = holder.versions.keys() == {normalize_serial(certificate.serial)}
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
         tokens = self.token_users.list_valid_tokens(host)

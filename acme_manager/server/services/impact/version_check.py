@@ -30,9 +30,9 @@ from acme_manager.domain.versions.check import check_version, read_leaf_names
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.effects import get_outages
-from acme_manager.server.services.impact.holders import MonitoredEndpoints
 from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
 from acme_manager.server.services.runtime.dependencies import NodeDeps

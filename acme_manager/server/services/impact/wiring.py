@@ -7,11 +7,12 @@ import attrs
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.deployments.collector import DeploymentCollector
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
-from acme_manager.server.services.impact.holders import HolderFinder, MonitoredEndpoints
+from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
@@ -44,20 +45,18 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     revocations: RevocationService,
     reports: HostReportRegistry,
     fetches: CertificateFetchLog,
-    endpoints: MonitoredEndpoints,
+    deployments: DeploymentCollector,
 ) -> ImpactServices:
     """Build the impact analyzer."""
     deps.collections.open(CERTIFICATE_LOSSES)  # before the leader loads the collections
     holders = HolderFinder(
-        references=deps.references,
+        deployments=deployments,
         reports=reports,
-        fetches=fetches,
         downloads=downloads,
         clock=deps.clock,
         token_users=token_users,
         authorization=authorization,
         acme_clients=acme_clients,
-        endpoints=endpoints,
     )
     token_dependents = TokenDependentFinder(
         deps=deps, holders=holders, token_users=token_users, acme_clients=acme_clients, reports=reports, fetches=fetches

@@ -121,6 +121,19 @@ async def test_alerts_name_exactly_the_outdated_places(seed):
             assert {place for place in ("nas", "iis", "laptop") if f"'{place}'" in text} == outdated
 
 
+async def test_monitored_copy_is_one_place_in_the_list_and_in_previews():
+    async with open_site() as site:
+        await site.create()
+        site.network.servers["127.0.0.1"] = site.chain
+        await site.download(place="NAS", address="127.0.0.1:8443")
+        await site.services.endpoints.checker.check_due_endpoints()
+        await site.renew()
+        await site.download(place="NAS")
+        assert list(await site.list_places()) == ["NAS"]
+        (holder,) = await site.services.impact.list_holders(site.certificate)
+        assert (holder.name, len(holder.versions)) == ("NAS", 2), "the served and the downloaded version both count"
+
+
 async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failure():
     async with open_site() as site:
 
