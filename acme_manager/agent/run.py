@@ -577,6 +577,8 @@ class AgentRunner:
         )
         report = add_manual_steps(report, manual_steps)
         self.reporter.last = report
+        if self.event_streams.is_report_due:
+            self.reporter.mark_reports_as_due()
         await self.reporter.send_report_if_due(context.server_client, report, context.unix_now)
         if verification.discovery_complete:  # otherwise the server would forget the certificates that were missed
             await self.reporter.send_discovery_if_due(

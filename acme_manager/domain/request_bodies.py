@@ -189,12 +189,13 @@ class HostParams:
     """The body of POST `/api/v1/invitation/host`: an enrollment token (`code`), and the name of the `host`.
 
     The enrollment token is not used up if `host` is omitted, or if `trouble` is set. `trouble` is an error message that
-    says why the host can't be enrolled yet.
+    says why the host can't be enrolled yet. `machine_id` is as in the host's reports.
     """
 
     code: str = attrs.field(default="", repr=False)
     host: str = ""
     trouble: str = ""
+    machine_id: str = ""
 
 
 @attrs.frozen(kw_only=True)

@@ -45,6 +45,7 @@ from acme_manager.agent.server.errors import (
     strip_secrets_from_url,
 )
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
+from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.common.errors import OrderInProgress
@@ -167,7 +168,7 @@ class ServerClient:
         If `host` is given and has no API token yet, the enrollment token is consumed and the result has an API token.
         With `failure_reason`, the host only reports why it does not use the enrollment token.
         """
-        body = {"code": code, "host": host, "trouble": failure_reason}
+        body = {"code": code, "host": host, "trouble": failure_reason, "machine_id": read_machine_id()}
         document = await self._send_write_request("POST", "/invitation/host", body, timeout=READ_TIMEOUT_SECONDS)
         return self._parse_response_document(_parse_host_enrollment, document)
 
@@ -355,7 +356,7 @@ class ServerClient:
             *(("certificate", identity) for identity in identities),
         ]
         if stream:  # older servers ignore these parameters
-            query += [("stream", f"{stream.seconds:g}"), ("host", stream.host)]
+            query += [("stream", f"{stream.seconds:g}"), ("host", stream.host), ("machine_id", read_machine_id())]
         result = await self._send_read_request(
             "GET", f"/events?{urlencode(query)}", long_poll_timeout=timeout + CONNECT_TIMEOUT_SECONDS, stream=stream
         )

@@ -38,6 +38,13 @@ class EventStreamFollower:
     _are_streams_unbuffered: bool = False
     _was_interrupted: bool = False
     _reconnect_spread_seconds: int = 0
+    _reader: _StreamReader | None = None
+
+    @property
+    def is_report_due(self) -> bool:
+        """Whether the server's latest event asks for this host's status report, even if nothing has changed."""
+        event = self._reader.last_event if self._reader else None
+        return event is not None and event.report_due
 
     async def wait_for_change(
         self, client: ServerClient, host: str, accept_redeliveries: AcceptRedeliveries, digest: str, timeout: float
@@ -53,6 +60,7 @@ class EventStreamFollower:
         if self._are_streams_unbuffered and not self._was_interrupted:
             seconds = MAX_STREAM_SECONDS * self._random.uniform(0.9, 1)
         reader = _StreamReader(client, self._tracker, self._cache, accept_redeliveries, digest, self._tracker.followed)
+        self._reader = reader
         self._was_interrupted = True  # also if the request fails
         result = await client.wait_for_certificate_change(
             digest, timeout, reader.followed, StreamOptions(seconds=seconds, host=host, read=reader.read_events)

@@ -18,6 +18,7 @@ from acme_manager.agent.config.model import KeyRenewal
 from acme_manager.agent.planning.model import CertificatePlanInput, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import ServiceVerification
@@ -168,6 +169,7 @@ class HostReportSender:
         last_facts, due_at = self._sent_by_host.get(report.host, (None, 0.0))
         if report.comparison_key == last_facts and should_wait_until(due_at, unix_now, _REPORT_INTERVAL_SECONDS):
             return
+        report = attrs.evolve(report, machine_id=read_machine_id())
         try:
             await server_client.send_host_report(_encode_within_limit(report))
         except ServerRejectedRequest as error:

@@ -125,6 +125,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | an offboarding in progress has `demoted_uid`; older leaders would not finish the demotion |
 | 34 | certificates in host reports can name their `services`, only for display; older nodes work without this |
 | 34 | certificates in host reports can have `not_after`; older nodes ignore the field, and estimate the expiry |
+| 35 | host reports identify their machine; older leaders would put two machines with one name back into one row |
 | 35 | endpoints can be automatic; older leaders would treat such an endpoint as a manual endpoint |
 """
 
@@ -220,6 +221,7 @@ PENDING_DELIVERIES = 34
 CONFIRMED_ADDRESSES = 34
 DEMOTIONS = 34
 AUTOMATIC_ENDPOINTS = 35
+MACHINE_IDENTIFIERS = 35
 NEWEST = 35
 
 RECORD_OWNER = ".acme-manager"

@@ -18,6 +18,7 @@ from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
+from acme_manager.domain.hosts.machine_id import validate_machine_id
 
 MAX_REPORTED_CERTIFICATES = 1000
 MAX_REASON_CHARACTERS = 500
@@ -258,6 +259,8 @@ class AgentHostReport:
     - `undone`: work that the agent has left for an administrator to do manually, with the reason.
     - `manual_steps`: the facts about each element of `undone`. Agents of earlier releases omit the field.
     - `crls`: the CRLs that the agent has installed.
+    - `machine_id`: an identifier that is derived from the machine ID and the hardware's UUID. With the token of an
+      enrolled host, a second machine with the same name is listed as `<host>:<suffix>`.
     """
 
     host: str = ""
@@ -268,6 +271,7 @@ class AgentHostReport:
     undone: tuple[str, ...] = ()
     crls: tuple[InstalledCrl, ...] = ()
     manual_steps: tuple[ManualStep, ...] = ()
+    machine_id: str = ""
 
     @property
     def delivering_host(self) -> str:
@@ -391,6 +395,7 @@ def validate_host_report(report: AgentHostReport) -> None:
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         errors += _validate_installed_crl(crl, f"crls/{index}/")
     raise_validation_errors(errors)
+    validate_machine_id(report.machine_id)
 
 
 def _validate_manual_steps(report: AgentHostReport) -> Iterable[ValidationError]:

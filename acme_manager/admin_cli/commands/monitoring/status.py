@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
+from http import HTTPStatus
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.monitoring.alert import print_alert
-from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.object_names import format_id
 from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line
 from acme_manager.admin_cli.session import Session
@@ -36,10 +37,11 @@ def status(session: Session) -> int:
     alert_count = summary["alerts"]["total"]
     limit = None if session.json else _MAX_PRINTED_ALERTS
     alerts = session.client.get_all("/alerts", limit=limit) if alert_count else []
+    upgrade = _fetch_agent_upgrade(session.client)
     if session.json:
-        print_json({**summary, "active_alerts": alerts})
+        print_json({**summary, "active_alerts": alerts, "agent_upgrade": upgrade})
     else:
-        _print_summary(session.client.context.urls[0], summary)
+        _print_summary(session.client.context.urls[0], summary, upgrade)
         for alert in alerts:
             print_line()
             print_alert(alert)
@@ -48,7 +50,18 @@ def status(session: Session) -> int:
     return ExitCode.SUCCESS if summary["ok"] and summary["cluster"]["writable"] else ExitCode.NEEDS_ATTENTION
 
 
-def _print_summary(url: str, summary: JsonObject) -> None:
+def _fetch_agent_upgrade(client: ApiClient) -> JsonObject | None:
+    """Return the notice about outdated agents; None if the server is older, or can't show its hosts to the caller."""
+    try:
+        upgrade: JsonObject = client.get("/hosts/upgrade")
+    except ApiError as error:
+        if error.status not in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE}:
+            raise
+        return None
+    return upgrade
+
+
+def _print_summary(url: str, summary: JsonObject, upgrade: JsonObject | None) -> None:
     certificates = summary["certificates"]
     alerts = summary["alerts"]
     alert_text = f"{alerts['total']} ({alerts['critical']} critical)" if alerts["total"] else "none"
@@ -62,12 +75,20 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Health", _describe_health_totals(summary.get("health"))),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
             ("Last scheduled backup", _describe_last_backup(summary.get("backups"))),
+            ("Agents", _describe_outdated_agents(upgrade)),
             ("Running orders", [format_id(order["certificate"]["id"]) for order in summary["running_orders"]]),
             ("Bulk operations", operations),
             ("Outage", _describe_outage(summary["outage"], summary["at"])),
             ("Alerts", color_by_severity(alert_text, summary["severity"])),
         ]
     )
+
+
+def _describe_outdated_agents(upgrade: JsonObject | None) -> str | None:
+    if upgrade is None or not upgrade["outdated_hosts"]:
+        return None
+    hosts = format_count(upgrade["outdated_hosts"], "host")
+    return f"older than {upgrade['version']} on {hosts}. For the upgrade command, run: acme-manager host upgrade"
 
 
 def _describe_last_backup(backups: JsonObject | None) -> str | None:

@@ -19,7 +19,9 @@ def list_due_endpoints(token: Token, host_name: str) -> list[MonitoredEndpoint]:
     checker = services.endpoints.checker
     due = checker.list_due_for_agent(token.username, host_name)
     has_other_name = token.rules.is_enrolled and token.enrolled_host != host_name
-    if has_other_name and not services.hosts.reports.reports_of_host(token.username, token.enrolled_host):
+    reports = services.hosts.reports
+    namesakes = reports.reports_of_host(token.username, token.enrolled_host)
+    if has_other_name and all(map(reports.machines.find_successor, namesakes)):
         due += checker.list_due_for_agent(token.username, token.enrolled_host)
     return [endpoint for endpoint in due if may_check_endpoint(token, endpoint)]
 

@@ -16,10 +16,12 @@ from acme_manager.domain.hosts.event_stream import (
     encode_stream_event,
 )
 from acme_manager.domain.hosts.host_report import validate_host_name
+from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.server.actions.certificates.listing import CertificateListQuery
 from acme_manager.server.http_server.listener.capacity import ConcurrentRequestLimiter, current_request_limiter
 from acme_manager.server.http_server.requests.auth import parse_bearer_token
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.streams.streams import AgentStreams, StreamRequest
 
 # A proxy acknowledges heartbeats even if the host has vanished, so only the next request shows that the agent is alive.
@@ -28,11 +30,12 @@ _STREAM_HEADERS = {"Cache-Control": "no-store, no-transform", "X-Accel-Buffering
 
 
 def build_event_stream_response(
-    caller: Token, digest: str, watched_keys: Collection[str], *, seconds: float, host: str
+    caller: Token, digest: str, watched_keys: Collection[str], *, seconds: float, host: str, machine_id: str
 ) -> Response:
     """Return the event stream for the current request. Raises InvalidRequest and NodeBusy."""
     if host:
         validate_host_name(host)
+    validate_machine_id(machine_id)
     if _may_be_behind_proxy():
         seconds = min(seconds, _MAX_PROXIED_STREAM_SECONDS)
     request = current_request()
@@ -48,7 +51,7 @@ def build_event_stream_response(
         digest=digest,
         watched_keys=watched_keys,
         seconds=0 if request.method == "HEAD" else seconds,
-        host=host,
+        agent=Agent(caller.username, caller.id, host, machine_id),
         announced_urls=_list_announced_urls(),
     )
     response = Response(
@@ -94,6 +97,18 @@ def format_cluster_nodes_header() -> str:
 
 def _list_announced_urls() -> tuple[str, ...] | None:
     """Return the nodes' URLs; None if the agent should keep using its configured URL, such as a proxy's."""
-    if _may_be_behind_proxy() or current_request().scheme != "https":
+    request = current_request()
+    if request.is_proxied or request.scheme != "https":
         return None
-    return current_services().hosts.streams.refresh_nodes()
+    node_urls = current_services().hosts.streams.refresh_nodes()
+    # A proxy that adds no headers shows only in the address that the agent has used.
+    address = _get_address(f"https://{request.host}")
+    uses_external_url = address == _get_address(current_services().settings.config.ui.external_url)
+    if uses_external_url and address not in map(_get_address, node_urls):
+        return None
+    return node_urls
+
+
+def _get_address(url: str) -> str:
+    """Return the host and port of a URL, without the default port of HTTPS."""
+    return url.partition("://")[2].partition("/")[0].lower().removesuffix(":443")

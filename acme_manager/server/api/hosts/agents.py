@@ -36,6 +36,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_name,
     validate_host_report,
 )
+from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import HostParams
@@ -83,6 +84,7 @@ from acme_manager.server.services.access.invitations import Invitation
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 from acme_manager.server.services.hosts.reports.destination_names import choose_name
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
 
@@ -118,6 +120,7 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 0
     host: Annotated[str, Meta(description="With `stream`: the name under which the calling agent reports")] = ""
+    machine_id: Annotated[str, Meta(description="With `host`: the machine identifier in the agent's reports")] = ""
 
 
 class ChangedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -201,8 +204,14 @@ async def submit_host_report() -> Response:
     validate_host_report(report)
     report = await current_services().hosts.identify_versions(caller.username, report)
     host = choose_name(current_services().hosts.reports.all_reports(), caller.username, report)
+    host = current_services().hosts.reports.machines.find_row_name(
+        Agent(caller.username, caller.id, host, report.machine_id if caller.rules.is_enrolled else "")
+    )
     is_visible = _build_report_filter(caller, host) if caller.read_access.is_restricted else None
-    await current_services().hosts.changes.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
+    await current_services().hosts.changes.accept_report(
+        caller.username, report, can_see=is_visible, sender=caller.id, is_single_host=caller.rules.is_enrolled
+    )
+    await current_services().hosts.renames.merge_former_names(caller)
     return Response(b"", 204)
 
 
@@ -326,7 +335,8 @@ async def wait_for_change() -> Response:
     Each event is a JSON object with `digest`, `time` (Unix seconds), and any `redeliver`. While `list_version` equals
     the header `List-Version` of your last certificate list, its records and `new_key_wanted` are unchanged. When
     `digest` changes or the time is over, the stream ends with an event that has `final: true`. After any other end,
-    wait a random time of up to `reconnect_within` seconds, and repeat the request.
+    wait a random time of up to `reconnect_within` seconds, and repeat the request. `report_due` asks an agent to send
+    its report even if nothing has changed.
     """
     request = current_request()
     caller = require_any_token()
@@ -335,7 +345,9 @@ async def wait_for_change() -> Response:
         refuse_view_only_token(caller)
     watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in query.certificate)
     if query.stream:
-        return build_event_stream_response(caller, query.digest, watched_keys, seconds=query.stream, host=query.host)
+        return build_event_stream_response(
+            caller, query.digest, watched_keys, seconds=query.stream, host=query.host, machine_id=query.machine_id
+        )
     started_at = trio.current_time()
     try:
         with current_request_limiter().count_watched_certificates(caller.username, len(watched_keys)):
@@ -434,7 +446,10 @@ async def enroll_agent() -> Response:
     certificate. An enrollment token works once, and expires after one hour.
 
     A host that already has an API token sends it in `Authorization`: that token gains access to the certificate, and
-    `token` in the response is empty. To report a failed setup, send the error message in `trouble`. The server then
+    `token` in the response is empty. A clone of an enrolled host gets its own token instead, which can also read the
+    certificates of the copied token.
+
+    To report a failed setup, send the error message in `trouble`. The server then
     only records the error, and the enrollment token stays valid.
     """
     params = await read_json_body(HostParams)
@@ -444,6 +459,7 @@ async def enroll_agent() -> Response:
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
     if params.host:
         validate_host_name(params.host)
+    validate_machine_id(params.machine_id)
     if existing_token is None:
         request.actor = ENROLLMENT_ACTOR
         request.purpose = build_host_token_purpose(params.host) if params.host else ""
@@ -460,7 +476,13 @@ async def enroll_agent() -> Response:
     elif params.host:
         token_hosts = current_services().hosts.token_users.list_hosts(existing_token) if existing_token else ()
         token, bearer = await codes.enroll_host(
-            invitation, params.host, existing_token, by=describe_client_address(), token_hosts=token_hosts
+            invitation,
+            params.host,
+            existing_token,
+            by=describe_client_address(),
+            token_hosts=token_hosts,
+            is_cloned=existing_token is not None
+            and current_services().hosts.token_users.may_be_cloned(existing_token, params.host, params.machine_id),
         )
         before = {"token": existing_token.id, **get_token_audit_fields(existing_token)} if existing_token else None
         request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})

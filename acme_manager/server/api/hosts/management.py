@@ -82,6 +82,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `disconnected_at`: since when the agent counts as disconnected; otherwise null. `status` is then not `ok`.
     - `refused`: true if the agent's token has expired, is revoked or has a newer secret. `status` is then `attention`.
     - `duplicate`: true if several machines report under this name.
+    - `cloned`: true if another listed machine reports with the token from this host's enrollment.
     - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
     - `token_ids`: the tokens with which the host reports.
@@ -103,6 +104,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     disconnected_at: str | None
     refused: bool
     duplicate: bool
+    cloned: bool
     removable: bool
     can_redeploy: bool
     token_ids: list[str]
@@ -474,6 +476,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         disconnected_at=format_rfc3339(host.disconnected_at) if host.disconnected_at else None,
         refused=host.refusal is not None,
         duplicate=host.doubled,
+        cloned=bool(host.cloned_token_id),
         removable=host.gone,
         can_redeploy=host.redelivers,
         token_ids=list(host.senders),

@@ -12,6 +12,7 @@ import attrs
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.relations import Relation
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -44,6 +45,13 @@ class TokenUsers:
         hosts = (host for token in tokens for host in self.list_current_reports(token))
         return sorted({host.report.host for host in hosts if not self.reports.is_offline(host)} - {host_name})
 
+    def may_be_cloned(self, token: Token, host_name: str, machine_id: str) -> bool:
+        """Return True if an enrolled host's token may be in use on another machine than the one that is described."""
+        if self.reports.machines.may_share_token(Agent(token.username, token.id, host_name, machine_id)):
+            return True
+        names = {host.report.delivering_host or host.report.host for host in self.list_current_reports(token)}
+        return host_name != token.enrolled_host and names != {host_name}
+
     def has_listed_host(self, token: Token) -> bool:
         """Return True if a host on the Hosts page uses a token."""
         if self.list_current_reports(token):
@@ -75,8 +83,12 @@ class TokenUsers:
         return [token for token in self.list_tokens(host) if not has_token_expired(token, now)]
 
     def list_enrolled_tokens(self, host: HostReport) -> list[Token]:
-        """Return the tokens of all enrolled machines that report under one host name."""
-        return [token for token in self.list_tokens(host) if token.rules.is_enrolled]
+        """Return the tokens of all enrolled machines that report under one host name.
+
+        The token that a clone has used before it got its own token belongs to the original, and is left out.
+        """
+        tokens = (token for token in self.list_tokens(host) if token.rules.is_enrolled)
+        return [token for token in tokens if not (token.id in host.former_senders and self.list_current_reports(token))]
 
     def _list_tokens_enrolled_as(self, owner: str, host_name: str) -> list[Token]:
         """Return the tokens of the machines that were enrolled under a name, whatever name they report."""

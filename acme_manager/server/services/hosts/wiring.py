@@ -22,6 +22,7 @@ from acme_manager.server.services.hosts.access.inspector import HostAccessInspec
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
+from acme_manager.server.services.hosts.reports.renames import HostRenames
 from acme_manager.server.services.hosts.reports.versions import identify_reported_versions
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
@@ -44,6 +45,7 @@ class HostServices:
 
     reports: HostReportRegistry
     changes: HostChanges
+    renames: HostRenames
     identify_versions: Callable[[str, AgentHostReport], Awaitable[AgentHostReport]]  # receives the owner and a report
     enrollment: HostEnrollment
     token_binder: HostTokenBinder
@@ -86,6 +88,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     tasks = deps.tasks
     reports = core.host_reports
     changes = HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations)
+    renames = HostRenames(reports=reports, changes=changes, tokens=deps.state.tokens)
     tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, changes.load_reports)
     migration = HostTokenMigration(deps=deps, tokens=access.tokens, audit=core.audit)
     tasks.on_leader.add_periodic_worker(
@@ -103,6 +106,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     return HostServices(
         reports=reports,
         changes=changes,
+        renames=renames,
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,
         token_binder=core.host_token_binder,
@@ -110,5 +114,5 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         token_users=core.token_users,
         catalogue=catalogue,
         presence=presence,
-        streams=build_agent_streams(deps, core.activity, access, reports, presence, catalogue, isolation),
+        streams=build_agent_streams(deps, core.activity, access, reports, renames, presence, catalogue, isolation),
     )

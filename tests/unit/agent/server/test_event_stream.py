@@ -90,6 +90,13 @@ async def test_idle_agent_sends_only_a_stream_request_every_half_hour_and_its_ho
         assert requests == {"/api/v1/certificate/report": 1}
 
 
+async def test_idle_agent_repeats_its_report_when_the_server_asks(open_host, monkeypatch, autojump_clock):
+    async with open_host() as (node, requests, _):
+        monkeypatch.setattr(node.api.services.hosts.reports.machines, "is_report_due", lambda _agent: True)
+        await trio.sleep(400)
+        assert requests["/api/v1/certificate/report"] == 1
+
+
 @pytest.mark.parametrize("behaviors", [["direct"], ["older server"], ["buffering"], ["direct", "older server"]])
 async def test_renewal_is_installed_immediately_on_any_path(open_host, behaviors, autojump_clock):
     async with open_host(*behaviors) as (node, requests, folder):

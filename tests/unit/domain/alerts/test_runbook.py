@@ -31,6 +31,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/server/web/overview/test_dashboard.py",
     "unit/server/acme_server/test_renewal_loops.py",
     "unit/server/api/hosts/test_disconnects.py",
+    "unit/server/api/hosts/test_machines.py",
     "unit/server/api/issuers/test_issuer_settings.py",
     "unit/server/api/issuers/test_renewability.py",
     "unit/server/services/impact/test_predictions.py",

@@ -6,6 +6,7 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 
 import attrs
@@ -337,9 +338,11 @@ class Tokens:
         )
 
     def _may_be_shared(self, token: Token) -> bool:
-        """Return True if several hosts have reported with a token, or if the hosts are not loaded yet."""
+        """Return True if several hosts still report with a token, or if the hosts are not loaded yet."""
         hosts = self._deps.references.follow(Relation.HOST_REPORTS_WITH_TOKEN)
-        return len(hosts.get_keys(token.id)) > 1 or not hosts.source.is_complete()
+        reports = filter(None, map(hosts.source.table.get, hosts.get_keys(token.id)))
+        current_reports = (report for report in reports if token.id not in report.former_senders)
+        return len(list(islice(current_reports, 2))) > 1 or not hosts.source.is_complete()
 
     def get_token(self, token_id: str) -> Token:
         """Return a token. Raises TokenNotFound."""

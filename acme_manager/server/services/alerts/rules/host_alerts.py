@@ -345,6 +345,12 @@ def _build_duplicated_alert(group: _HostGroup) -> Alert:
     )
 
 
+def _build_cloned_alert(group: _HostGroup) -> Alert:
+    (token_id,) = group.details
+    page = _build_group_url(group, token_id)
+    return build_runbook_alert(f"{group.hosts[0].alert_key} cloned", "cloned host", _format_names(group), page=page)
+
+
 def _build_manual_steps_alert(group: _HostGroup) -> Alert:
     first = group.hosts[0]
     steps = [step for host in group.hosts for step in host.manual_steps]
@@ -374,6 +380,7 @@ _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
     HostProblemKind.OFFLINE: _build_offline_alert,
     HostProblemKind.DISCONNECTED: _build_disconnected_alert,
     HostProblemKind.DUPLICATED: _build_duplicated_alert,
+    HostProblemKind.CLONED: _build_cloned_alert,
     HostProblemKind.MANUAL_STEPS: _build_manual_steps_alert,
     HostProblemKind.CRL: _build_crl_alert,
     HostProblemKind.UNVERIFIABLE: _build_unverifiable_alert,

@@ -140,17 +140,19 @@ class HostEnrollment:
         *,
         by: str,
         token_hosts: Collection[str] = (),
+        is_cloned: bool = False,
     ) -> tuple[Token, str]:
         """Redeem an enrollment code, and return the host's token and its new bearer value.
 
-        `token_hosts` are the hosts that have reported with `current_token`.
+        `token_hosts` are the hosts that have reported with `current_token`. If `is_cloned`, another machine may use
+        that token: the host then gets its own token for the same certificates, and the copied token stays unchanged.
         The bearer value is empty if the host keeps its `current_token`. Raises Conflict if the code was used or the
         current token can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
         """
         certificate = self.get_invited_certificate(invitation)
         purpose = build_host_token_purpose(host)
         by = f"{by}, by '{host}'"
-        if current_token is None:
+        if current_token is None or (is_cloned and _is_replaceable(current_token, certificate)):
             names, issuers = build_token_patterns(certificate)
             params = TokenParams(
                 username=certificate.owner,
@@ -168,6 +170,8 @@ class HostEnrollment:
                 host=host,
             )
             try:
+                if current_token is not None:
+                    token = await self._copy_grants(current_token, token)
                 # Redeem the invitation last, so that the code can be used again after a failure.
                 await self.invitations.redeem_invitation(invitation, by)
             except AcmeManagerError:
@@ -200,6 +204,13 @@ class HostEnrollment:
             )
         return current_token, ""
 
+    async def _copy_grants(self, copied_token: Token, new_token: Token) -> Token:
+        """Let a clone's new token read the certificates that the clone has installed with the copied token."""
+        for certificate in filter(None, map(self.state.certificates.get, copied_token.certificates)):
+            if copied_token.read_access.covers(certificate) and not new_token.read_access.covers(certificate):
+                new_token = await self.tokens.grant_certificate(new_token.id, certificate, copied_token.origin)
+        return new_token
+
     def _can_add_binding(self, token: Token) -> bool:
         """Return True if a restricted token can get a read-only binding, which leaves its patterns unchanged."""
         if token.certificates:
@@ -229,6 +240,12 @@ class HostEnrollment:
             if "sealed" in record and "trouble" in record:
                 return record["host"], record["trouble"]
         return "", ""
+
+
+def _is_replaceable(token: Token, certificate: Certificate) -> bool:
+    """Return True if a host's token allows nothing that an install command for this owner could not grant."""
+    only_installs = token.has_copied_patterns and set(token.scope) == {Scope.READ}
+    return token.rules.is_enrolled and only_installs and token.username == certificate.owner
 
 
 def _digest_names(certificate: Certificate) -> str:

@@ -15,6 +15,8 @@ from acme_manager.server.services.hosts.reports.destination_names import (
     qualify_name,
     remove_merged_entries,
 )
+from acme_manager.server.services.hosts.reports.machines import Agent, Placement
+from acme_manager.server.services.hosts.reports.merging import remove_sender
 from acme_manager.server.services.hosts.reports.record import (
     HostReport,
 )
@@ -42,40 +44,55 @@ class HostChanges:
         *,
         can_see: Callable[[InstalledCertificate], bool] | None = None,
         sender: str = "",
+        is_single_host: bool = False,
     ) -> None:
         """Call `HostReportRegistry.accept_report`, and store the report if its content or the host's tokens differ.
 
+        Machines are told apart only if `is_single_host` says that `sender` is a token for a single host.
         Raises InvalidRequest, StorageUnavailable, NotLeader, NoQuorum.
         """
+        agent = Agent(owner, sender, report.host, report.machine_id if is_single_host else "")
         if self.reports.collection.synchronizer.needs_comparison:
             validate_host_report(report)
             # First, because the report is merged with the host's previous report.
             await self._sync_host(f"{owner}/{report.host}")
             if report.delivering_host:
                 await self._sync_host(f"{owner}/{qualify_name(report)}")
-        report = self._name_destination(owner, report, can_see, sender)
-        key = f"{owner}/{report.host}"
+            elif agent.machine_id:
+                await self._sync_host(f"{owner}/{agent.qualified_name}")
+        if report.delivering_host:
+            placement = Placement(choose_name(self.reports.all_reports(), owner, report), None)
+        else:
+            placement = self.reports.place_report(agent)
+        key = f"{owner}/{placement.name}"
         previous = self.reports.all_reports().get(key)
-        self.reports.accept_report(owner, report, can_see=can_see, sender=sender)
+        report = attrs.evolve(report, host=placement.name)
+        self.reports.accept_report(owner, report, can_see=can_see, sender=sender, machine=placement.machine)
         current = self.reports.all_reports().get(key)
         if current is not previous and _select_content(current) != _select_content(previous):
             self._changed_keys.add(key)
+        if placement.name != agent.host:
+            await self._leave_namesake(agent, placement, can_see)
         if key in self._changed_keys:
             await self._sync_host(key)
             if _select_content(self.reports.all_reports().get(key)) == _select_content(current):
                 self._changed_keys.discard(key)
 
-    def _name_destination(
-        self, owner: str, report: AgentHostReport, can_see: Callable[[InstalledCertificate], bool] | None, sender: str
-    ) -> AgentHostReport:
-        """Return a destination's report under a name that no other host uses. A host's report is unchanged."""
-        name = choose_name(self.reports.all_reports(), owner, report)
-        namesake = self.reports.all_reports().get(f"{owner}/{report.host}")
-        if name != report.host and namesake is not None and sender in namesake.senders:
-            remainder = remove_merged_entries(namesake, can_see)
-            if remainder != namesake:
-                self.reports.publish_report(replace(remainder, at=namesake.at + 1))  # newer than the stored copy
-        return attrs.evolve(report, host=name)
+    async def _leave_namesake(
+        self, agent: Agent, placement: Placement, can_see: Callable[[InstalledCertificate], bool] | None
+    ) -> None:
+        """Remove what a sender has added to the row with its reported name, now that the sender has its own row."""
+        namesake = self.reports.all_reports().get(f"{agent.owner}/{agent.host}")
+        if namesake is None or not (placement.namesake or agent.token_id in namesake.senders):
+            return
+        remainder = remove_merged_entries(namesake, can_see)
+        if placement.namesake is not None:
+            remainder = replace(remainder, machine=placement.namesake)
+            if placement.namesake.token_id != agent.token_id:
+                remainder = remove_sender(remainder, agent.token_id)
+        if remainder != namesake:
+            self.reports.publish_report(replace(remainder, at=namesake.at + 1))  # newer than the stored copy
+            await self._sync_host(namesake.key)
 
     async def load_reports(self) -> dict[str, int]:
         """Wait until this leader has read all stored reports, and return their number as a worker's statistics."""
@@ -103,7 +120,7 @@ class HostChanges:
 
 
 def _select_content(host: HostReport | None) -> object:
-    """Return the IDs of a host's tokens, and the part of its report whose change makes an agent send the report."""
+    """Return a host's tokens and machine, and the part of its report whose change makes an agent send the report."""
     if host is None:
         return None
-    return host.senders, host.former_senders, host.report.comparison_key
+    return host.senders, host.former_senders, host.machine, host.report.comparison_key

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from operator import attrgetter
 from typing import Any
 from zlib import crc32
@@ -19,14 +19,13 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import build_version_key
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.hosts.host_report import (
-    MAX_CRLS,
     AgentHostReport,
     InstalledCertificate,
     host_report_to_json,
 )
 from acme_manager.domain.limits.sizes import MAX_MAP_KEY_BYTES
 from acme_manager.domain.relations import Relation
-from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds
+from acme_manager.domain.times import MILLISECONDS_PER_DAY
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import RecordPerKey
 
@@ -36,6 +35,30 @@ UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an 
 # A restart can move a report's time back by this much, which must not make the host unverified.
 _STORE_INTERVAL_MILLISECONDS = UNVERIFIED_AFTER / 2 // timedelta(milliseconds=1)
 _MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
+
+
+class Machine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The machine behind a host's reports; see machines.py.
+
+    The times, in Unix milliseconds, order the machines of one token. `last_seen` advances only to change that order.
+    """
+
+    id: str
+    token_id: str
+    first_seen: int
+    last_seen: int
+    replaced: tuple[tuple[str, str], ...] = ()  # the identifier and token ID of earlier machines under this name
+    is_id_shared: bool = False  # clones already had the identifier when this name appeared
+    is_id_back: bool = False  # the machine has reported again after another identifier had taken over its row
+    is_name_back: bool = False  # the machine has reported again after a newer name
+
+    def precedes(self, other: Machine) -> bool:
+        """Return True if this machine has not reported since the other machine appeared."""
+        return self.last_seen < other.first_seen
+
+    def overlaps(self, other: Machine) -> bool:
+        """Return True if both machines are known to have existed at the same time."""
+        return not (self.precedes(other) or other.precedes(self))
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,11 +75,12 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     size: int  # bytes in the shared map
     earlier: Mapping[str, int] = {}  # report times, by key, of certificates that the latest sender can't see
     redeliver: int = 0
-    setbacks: tuple[int, ...] = ()
+    setbacks: tuple[int, ...] = ()  # only for agents that send no machine identifier
     senders: tuple[str, ...] = ()
     sender_times: Mapping[str, int] = {}  # the last report of each current sender; empty for a single sender
     former_senders: Mapping[str, int] = {}  # when the host has stopped using each of the other senders
     crl_senders: Mapping[str, str] = {}  # the ID of the token that last reported each issuer's CRLs
+    machine: Machine | None = None  # only for a token for a single host, and an agent that sends an identifier
     keeps_stream: bool = False  # the agent runs as a service, and has had an event stream
     disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
     was_refused: bool = False  # since this report, while the agent was probably running
@@ -135,85 +159,6 @@ def rename_installed_certificate(report: AgentHostReport, old_key: str, renamed:
     return attrs.evolve(report, certificates=certificates)
 
 
-def merge_hidden_certificates(
-    new: HostReport, hidden: Sequence[InstalledCertificate], previous: HostReport
-) -> HostReport:
-    """Return the new report plus the previously reported certificates that its sender can't see."""
-    if not hidden:
-        return new
-    certificates = sorted(
-        (*new.report.certificates, *hidden), key=lambda installed: installed.build_certificate_key(new.owner)
-    )
-    report = attrs.evolve(new.report, certificates=tuple(certificates))
-    return replace(
-        new,
-        report=report,
-        earlier={
-            installed.build_certificate_key(new.owner): previous.last_reported_at(installed) for installed in hidden
-        },
-    )
-
-
-def merge_crls_of_other_agents(new: HostReport, previous: HostReport, sender: str) -> HostReport:
-    """Return the report with the CRLs that other agents of the same host have reported.
-
-    Such a CRL is forgotten a week after its expiry, because its agent may no longer exist.
-    """
-    reported = {crl.issuer for crl in new.report.crls}
-    forget_before = from_unix_milliseconds(new.at) - OFFLINE_AFTER
-    others = [
-        crl
-        for crl in previous.report.crls
-        if crl.issuer not in reported
-        and previous.crl_senders.get(crl.issuer, sender) != sender
-        and crl.expires_at > forget_before
-    ]
-    crls = sorted([*new.report.crls, *others][:MAX_CRLS], key=attrgetter("issuer", "next_update"))
-    crl_senders = {crl.issuer: previous.crl_senders[crl.issuer] for crl in others}
-    return replace(new, report=attrs.evolve(new.report, crls=tuple(crls)), crl_senders=crl_senders)
-
-
-def track_current_senders(new: HostReport, previous: HostReport, sender: str) -> HostReport:
-    """Return the report with the tokens that the host still uses, after a report with the token `sender`.
-
-    A new token replaces the earlier tokens, except those of other agents whose certificates or CRLs stay in the report.
-    A replaced token that reports again belongs to another machine with this name, and counts until a week of silence.
-    """
-    sender_times = {sender: new.at}
-    times_of_other_agents = set(new.earlier.values())
-    silent_before = new.at - OFFLINE_AFTER // timedelta(milliseconds=1)
-    for token_id in previous.current_senders:
-        reported_at = previous.sender_times.get(token_id, new.oldest_report_time)
-        is_other_agent = reported_at in times_of_other_agents or token_id in new.crl_senders.values()
-        is_other_machine = sender in previous.senders and previous.sender_times.get(token_id, 0) > silent_before
-        if is_other_agent or is_other_machine:
-            sender_times.setdefault(token_id, reported_at)
-    former_senders = {
-        token_id: previous.former_senders.get(token_id, new.at)
-        for token_id in new.senders
-        if token_id not in sender_times
-    }
-    return replace(new, sender_times=sender_times, former_senders=former_senders)
-
-
-def has_install_time_gone_backwards(previous: AgentHostReport, new: AgentHostReport) -> bool:
-    """Return whether a certificate's reported installation time is earlier than in the previous report."""
-    previous_times = {
-        (installed.build_certificate_key(""), installed.fingerprint): installed.installed_at
-        for installed in previous.certificates
-        if installed.installed_at
-    }
-    times = (
-        (previous_times.get((installed.build_certificate_key(""), installed.fingerprint)), installed.installed_at)
-        for installed in new.certificates
-    )
-    return any(
-        datetime.fromisoformat(new_time) < datetime.fromisoformat(previous_time)
-        for previous_time, new_time in times
-        if previous_time and new_time and previous_time != new_time
-    )
-
-
 def encode_host_report(host: HostReport) -> bytes:
     """Return a report as it is shared and stored."""
     record = {"at": host.at, "report": host_report_to_json(host.report)}
@@ -233,6 +178,7 @@ def encode_host_report(host: HostReport) -> bytes:
             "sent_superseded_secret",
         )
     }
+    optional_fields["machine"] = msgspec.to_builtins(host.machine)
     return json.dumps(
         record | {name: value for name, value in optional_fields.items() if value}, separators=(",", ":")
     ).encode()
@@ -253,6 +199,7 @@ def _select_significant_part(host: HostReport) -> object:
         interval,
         host.senders,
         host.former_senders,
+        host.machine,
         host.keeps_stream,
         host.disconnected_at,
         host.was_refused,

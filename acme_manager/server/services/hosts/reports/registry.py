@@ -14,9 +14,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from itertools import compress, pairwise
-from operator import attrgetter, not_
-from typing import TypeVar
+from itertools import pairwise, product
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -38,7 +37,6 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, parse_check_ports
 from acme_manager.domain.hosts.host_report import (
     MAX_PENDING_TIME,
     AgentHostReport,
@@ -50,41 +48,36 @@ from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevocationLookup
 from acme_manager.server.services.collections.registry import CollectionRegistry
+from acme_manager.server.services.hosts.reports.capacity import ReportCapacity
 from acme_manager.server.services.hosts.reports.deployment_totals import (
     CountedDeployment,
     DeploymentTotals,
     HostDeploymentCounts,
 )
 from acme_manager.server.services.hosts.reports.destination_names import get_configured_name
+from acme_manager.server.services.hosts.reports.machines import Agent, MachineIndex, Placement
+from acme_manager.server.services.hosts.reports.merging import REFRESH_INTERVAL_MS, merge_report, track_current_senders
 from acme_manager.server.services.hosts.reports.record import (
     HOST_REPORTS,
     OFFLINE_AFTER,
     REPORT_PREFIX,
     UNVERIFIED_AFTER,
     HostReport,
+    Machine,
     check_report_size,
     encode_host_report,
-    has_install_time_gone_backwards,
-    merge_crls_of_other_agents,
-    merge_hidden_certificates,
     rename_installed_certificate,
-    track_current_senders,
 )
+from acme_manager.server.services.hosts.reports.tlsa_ports import TlsaPortIndex
 from acme_manager.server.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.server.services.state.serials import SerialIndex
 
 _log = structlog.get_logger(__name__)
-T = TypeVar("T")
 
 HOSTS_WORKER = "hosts"  # its first run tells nodes of all releases that the stored reports are loaded
-_MAX_HOSTS_PER_OWNER = 10_000
-_MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
-_RESERVE_SHARE = 1 / 8  # of the total limit: extra room, so that one owner can't block the reports of the others
-_REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the last one is older
 _REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are notified of a redelivery request
 _OFFLINE_CHECK_INTERVAL_SECONDS = 60.0
 _MIN_HOSTS_FOR_CACHED_TOTALS = 4  # smaller totals are recomputed, because most certificates have a single host
-_MAX_SENDERS_PER_HOST = 100
 _NO_DEPLOYMENTS = DeploymentTotals()
 
 
@@ -111,20 +104,19 @@ class HostReportRegistry:
         self.collection = collections.open(HOST_REPORTS)
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
-        self._host_counts: Counter[str] = Counter()
+        self._capacity = ReportCapacity()
+        self.machines = MachineIndex(self._reports)
         self._offline = set[str]()
         self._fully_offline: dict[str, set[str]] = {}  # by owner: hosts none of whose agents reports
         self._aging = TransitionSchedule()
         self._by_certificate = collections.references.follow(Relation.HOST_HAS_CERTIFICATE)
         self._by_sender = collections.references.follow(Relation.HOST_REPORTS_WITH_TOKEN)
         self.sender_ids = self._by_sender.names  # of all tokens with which hosts have reported
-        self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
+        self._tlsa_ports = TlsaPortIndex()
         self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
         # By the serial number of an earlier version: the keys of the hosts whose totals depend on its revocation.
         self._hosts_by_old_serial: dict[str, set[str]] = {}
         self._redelivery_requested: set[str] = set()
-        self._total_bytes = 0
-        self._bytes_by_owner: Counter[str] = Counter()
         self._listeners: list[Callable[[str], None]] = []
         self._host_listeners: list[Callable[[str], None]] = []
         self._revocation_listeners: list[Callable[[str], None]] = []
@@ -171,55 +163,42 @@ class HostReportRegistry:
         *,
         can_see: Callable[[InstalledCertificate], bool] | None = None,
         sender: str = "",
+        machine: Machine | None = None,
     ) -> None:
         """As the leader, store a report unless it is unchanged. Raises InvalidRequest, NotLeader, NoQuorum.
 
         `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         validate_host_report(report)
-        report = self._limit_to_data_format(report)
+        is_identified = bool(report.machine_id) and self._can_track_machines()
+        report = self._limit_to_data_format(attrs.evolve(report, machine_id=""))
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
-        sent = new = HostReport(owner=owner, report=report, at=to_unix_milliseconds(self._clock.now()), size=0)
-        senders: tuple[str, ...] = (sender,) if sender else ()
+        now = to_unix_milliseconds(self._clock.now())
+        sent = HostReport(owner=owner, report=report, at=now, size=0, machine=machine)
         previous = self._reports.get(sent.key)
-        if previous is not None:
-            visible = [can_see is None or can_see(installed) for installed in previous.report.certificates]
-            if visible and not (
-                report.certificates or any(visible) or report.crls or sender in previous.crl_senders.values()
-            ):
-                return  # the host is another agent's
-            new = merge_hidden_certificates(
-                sent, list(compress(previous.report.certificates, map(not_, visible))), previous
-            )
-            if can_see is not None:
-                new = merge_crls_of_other_agents(new, previous, sender)
-            oldest_report_time = min(
-                map(previous.last_reported_at, compress(previous.report.certificates, visible)), default=previous.at
-            )
-            oldest_report_time = min(oldest_report_time, previous.sender_times.get(sender, previous.at))
-            senders = tuple(dict.fromkeys((*previous.senders, *senders)))[-_MAX_SENDERS_PER_HOST:]
-            is_unchanged = (previous.report.comparison_key, previous.senders) == (new.report.comparison_key, senders)
-            is_unchanged &= sender not in previous.former_senders
-            is_unchanged &= not (previous.was_refused or previous.sent_superseded_secret)
-            is_agent_back = bool(previous.disconnected_at) and all(visible)
-            if is_unchanged and not is_agent_back and abs(new.at - oldest_report_time) < _REFRESH_INTERVAL_MS:
-                return
-            new = replace(new, redeliver=previous.redeliver, setbacks=previous.setbacks)
-            if not is_agent_back:  # an agent that is back may run from cron now
-                new = replace(new, keeps_stream=previous.keeps_stream, disconnected_at=previous.disconnected_at)
-            if has_install_time_gone_backwards(previous.report, report):
-                new = replace(new, setbacks=(*previous.setbacks[-1:], new.at))
+        new = merge_report(sent, previous, sender, can_see)
+        if new is None:
+            return
         check_report_size(sent)
-        crl_senders = {**new.crl_senders, **{crl.issuer: sender for crl in report.crls}}
-        new = replace(new, senders=senders, crl_senders=crl_senders)
-        if previous is not None and sender and len(senders) > 1 and self._can_track_senders():
+        if is_identified:
+            new = replace(new, setbacks=())
+        if previous is not None and sender and len(new.senders) > 1 and self._can_track_senders():
             new = track_current_senders(new, previous, sender)
         self._evict_until_report_fits(new.key, previous, owner, len(encode_host_report(new)))
         self.publish_report(new)
 
     def _can_track_senders(self) -> bool:
         return self._shared.get_data_format() >= formats.CURRENT_SENDERS
+
+    def _can_track_machines(self) -> bool:
+        return self._shared.get_data_format() >= formats.MACHINE_IDENTIFIERS
+
+    def place_report(self, agent: Agent) -> Placement:
+        """Return the row for a report about an agent's own host, which was sent with a token for a single host."""
+        if not (agent.machine_id and self._can_track_machines()):
+            return Placement(agent.host, None)
+        return self.machines.place_report(agent, to_unix_milliseconds(self._clock.now()))
 
     async def follow_rename(self, old_key: str, renamed: Certificate, can_read: Callable[[HostReport], bool]) -> None:
         """As the leader, put the new ID into the reports of the hosts that will follow. Raises NotLeader, NoQuorum."""
@@ -297,7 +276,7 @@ class HostReportRegistry:
 
     def get_tlsa_ports(self, id: CertificateId) -> Collection[int]:
         """Return the ports at which, according to its hosts, a certificate may have TLSA records."""
-        return self._tlsa_ports.get(id.key, ())
+        return self._tlsa_ports.get_ports(id.key)
 
     def identifiers_in_use(self, id: CertificateId) -> frozenset[str]:
         """Return the serial numbers and fingerprints that hosts have installed or serve.
@@ -328,7 +307,7 @@ class HostReportRegistry:
         return host.get_oldest_report_time(visible_certificates) < self._cutoff_ms(OFFLINE_AFTER)
 
     def is_duplicated(self, host: HostReport) -> bool:
-        """Return whether two machines report alternately under this host's name, such as a clone and its original.
+        """Return whether two agents that send no machine identifier seem to report alternately under this name.
 
         A backup or a clock change can roll one machine back once, but not twice within a day.
         """
@@ -340,7 +319,7 @@ class HostReportRegistry:
     def online_host_counts(self) -> Mapping[str, int]:
         """Return the number of hosts that are not offline, by owner."""
         self.mark_offline_hosts()
-        return self._host_counts - Counter({owner: len(keys) for owner, keys in self._fully_offline.items()})
+        return self._capacity.host_counts - Counter({owner: len(keys) for owner, keys in self._fully_offline.items()})
 
     def _cutoff_ms(self, max_age: timedelta) -> int:
         return to_unix_milliseconds(self._clock.now() - max_age)
@@ -512,7 +491,7 @@ class HostReportRegistry:
         issued = certificate.issued_at
         if host.last_reported_at(installed) >= issued:
             return False
-        missed_renewal = issued <= to_unix_milliseconds(self._clock.now()) - _REFRESH_INTERVAL_MS
+        missed_renewal = issued <= to_unix_milliseconds(self._clock.now()) - REFRESH_INTERVAL_MS
         return missed_renewal and self._is_other_serial_valid(
             installed.serial, certificate, issued + 14 * MILLISECONDS_PER_DAY
         )
@@ -610,24 +589,10 @@ class HostReportRegistry:
 
     def _evict_until_report_fits(self, key: str, previous: HostReport | None, owner: str, size: int) -> None:
         """Evict the longest-offline hosts until a report fits the limits. Raises InvalidRequest if it can't."""
-        added_bytes = size - (previous.size if previous else 0)
-        while previous is None and self._host_counts[owner] >= _MAX_HOSTS_PER_OWNER:
-            self._evict_oldest_offline_host(
-                key, f"owner '{owner}' has reached the limit of {_MAX_HOSTS_PER_OWNER} reporting hosts", owner
-            )
-        while not self._has_room_for(owner, added_bytes):
-            self._evict_oldest_offline_host(
-                key, f"the reports of all hosts have reached the total limit of {_MAX_TOTAL_BYTES} bytes"
-            )
+        while limit := self._capacity.find_exceeded_limit(previous, owner, size):
+            self._evict_oldest_offline_host(key, limit.reason, limit.owner)
 
-    def _has_room_for(self, owner: str, added_bytes: int) -> bool:
-        """Return True if an owner's reports may grow. Only owners with at most half of the limit get the reserve."""
-        limit = _MAX_TOTAL_BYTES
-        if self._bytes_by_owner[owner] + added_bytes <= _MAX_TOTAL_BYTES // 2:
-            limit += int(_MAX_TOTAL_BYTES * _RESERVE_SHARE)
-        return added_bytes <= 0 or self._total_bytes + added_bytes <= limit
-
-    def _evict_oldest_offline_host(self, protected_key: str, reason: str, owner: str = "") -> None:
+    def _evict_oldest_offline_host(self, protected_key: str, reason: str, owner: str) -> None:
         candidates = (
             host
             for host in self.offline_hosts()
@@ -675,17 +640,15 @@ class HostReportRegistry:
                 self._cached_totals[certificate_key].changed_hosts.add(host_key)
             for listener in self._listeners:
                 listener(certificate_key)
-        for listener in self._host_listeners:
-            listener(host_key)
+        clone_keys = [clone.key for host in versions for clone in self.machines.list_clones(host)]
+        for listener, key in product(self._host_listeners, dict.fromkeys((host_key, *clone_keys))):
+            listener(key)
 
     def _remove_from_indexes(self, key: str, host: HostReport) -> None:
         self._clear_offline_state(host)
         self._redelivery_requested.discard(key)
-        _decrement_counts(self._host_counts, (host.owner,))
-        self._total_bytes -= host.size
-        self._bytes_by_owner[host.owner] -= host.size
-        if not self._bytes_by_owner[host.owner]:
-            del self._bytes_by_owner[host.owner]
+        self._capacity.remove(host)
+        self.machines.remove(host)
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             installed_by_host = self._installed.get(certificate_key, {})
@@ -696,23 +659,18 @@ class HostReportRegistry:
                 self._hosts_by_old_serial[serial].discard(key)
                 if not self._hosts_by_old_serial[serial]:
                     del self._hosts_by_old_serial[serial]
-            if ports := _list_tlsa_ports(installed):
-                _decrement_counts(self._tlsa_ports[certificate_key], ports)
-                if not self._tlsa_ports[certificate_key]:
-                    del self._tlsa_ports[certificate_key]
+            self._tlsa_ports.remove(certificate_key, installed)
 
     def _add_to_indexes(self, key: str, host: HostReport) -> None:
         self._update_offline_state(host)
         if host.redeliver:
             self._redelivery_requested.add(key)
-        self._host_counts[host.owner] += 1
-        self._total_bytes += host.size
-        self._bytes_by_owner[host.owner] += host.size
+        self._capacity.add(host)
+        self.machines.add(host)
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             self._installed.setdefault(certificate_key, {})[key] = installed
-            if ports := _list_tlsa_ports(installed):
-                self._tlsa_ports.setdefault(certificate_key, Counter()).update(ports)
+            self._tlsa_ports.add(certificate_key, installed)
 
 
 def _list_serials(installed: InstalledCertificate) -> set[str]:
@@ -724,22 +682,8 @@ def _list_old_serials(installed: InstalledCertificate, certificate: Certificate)
     return _list_serials(installed) - {normalize_serial(certificate.serial)}
 
 
-def _list_tlsa_ports(installed: InstalledCertificate) -> set[int]:
-    """Return the ports that an agent checks, and the usual ports of DANE if the agent keeps the key."""
-    ports = set(parse_check_ports(installed.check))
-    return ports | {SMTP_PORT, HTTPS_PORT} if installed.keep_key else ports
-
-
 def iter_deployment_transition_times(certificate: Certificate) -> Iterator[float]:
     """Yield the Unix times at which `deployment_state` can change for a host that has an older version."""
-    yield (certificate.issued_at + _REFRESH_INTERVAL_MS) / 1000
+    yield (certificate.issued_at + REFRESH_INTERVAL_MS) / 1000
     for previous in iter_previous_certificates(certificate):
         yield previous.expires_at / 1000
-
-
-def _decrement_counts(counts: Counter[T], keys: Iterable[T]) -> None:
-    """Subtract one for each key, and remove the keys that reach zero."""
-    for key in keys:
-        counts[key] -= 1
-        if not counts[key]:
-            del counts[key]

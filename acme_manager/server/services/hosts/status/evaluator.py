@@ -173,6 +173,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
     disconnected_at: datetime | None = None  # since when its agent, which ran as a service, counts as gone
     runs_as_service: bool = False
+    cloned_token_id: str = ""  # the token for a single host with which another machine reports too
     refusal: Refusal | None = None  # why the server does not accept the agent's token
 
     @property
@@ -244,6 +245,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
                 self.deployments_without_chain,
                 self.deleted,
                 self.doubled,
+                self.cloned_token_id,
                 self.unverifiable_certificates,
                 self.undone,
                 self.expiring_crls,
@@ -268,6 +270,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             ("missing chain", self.deployments_without_chain),
             ("undone", self.undone),
             ("twice", self.doubled),
+            ("cloned host", self.cloned_token_id),
             ("unseen", self.unverifiable_certificates),
         )
         problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
@@ -299,7 +302,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         deployments = self.failed_verifications if self.silent else self.certificates
         severities = {deployment.severity for deployment in deployments}
         is_cut_off = self.refusal or self.silent or self.disconnected_at
-        has_warning = is_cut_off or self.doubled or self.undone or self.expiring_crls
+        has_warning = is_cut_off or self.doubled or self.cloned_token_id or self.undone or self.expiring_crls
         severities.add(Severity.WARN if has_warning else Severity.GOOD)
         return min(severities, key=operator.attrgetter("rank"))
 
@@ -407,6 +410,7 @@ class HostEvaluator:
             refusal=refusal,
             redelivers=host.report.redelivers,
             doubled=self.reports.is_duplicated(host),
+            cloned_token_id=self._find_cloned_token(host),
             senders=tuple(host.senders),
             certificates=certificates,
             foreign=() if is_restricted else host.report.foreign,
@@ -416,6 +420,13 @@ class HostEvaluator:
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
         )
+
+    def _find_cloned_token(self, host: HostReport) -> str:
+        """Return the ID of a host's token if a clone uses the same token, and both agents are active."""
+        has_active_clone = not all(map(self.can_dismiss_host, self.reports.machines.list_clones(host)))
+        if host.machine is None or not has_active_clone or self.can_dismiss_host(host):
+            return ""
+        return host.machine.token_id
 
     def _serves_expired_unmanaged(self, host: HostReport) -> bool:
         return bool(self.expired_unmanaged) and any(

@@ -24,6 +24,7 @@ class HostProblemKind(enum.IntEnum):
     OFFLINE = enum.auto()
     DISCONNECTED = enum.auto()
     DUPLICATED = enum.auto()
+    CLONED = enum.auto()
     MANUAL_STEPS = enum.auto()
     CRL = enum.auto()
     UNVERIFIABLE = enum.auto()
@@ -45,6 +46,8 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
     """Yield the problems of a host that cause alerts."""
     if host.doubled:
         yield HostFacts(host, HostProblemKind.DUPLICATED, (host.alert_key,))
+    if host.cloned_token_id:
+        yield HostFacts(host, HostProblemKind.CLONED, (host.cloned_token_id,))
     for crl in host.expiring_crls:
         yield HostFacts(host, HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
     if host.refusal and host.has_managed_certificates:

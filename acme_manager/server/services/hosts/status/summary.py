@@ -58,5 +58,7 @@ def _iter_agent_problems(host: HostStatus) -> Iterator[Status]:
         yield Status(Severity.WARN, "Manual step needed")
     if host.doubled:
         yield Status(Severity.WARN, "Duplicate host name")
+    if host.cloned_token_id:
+        yield Status(Severity.WARN, "Cloned")
     if host.unverifiable_certificates:
         yield Status(Severity.WARN, "Not verifiable")

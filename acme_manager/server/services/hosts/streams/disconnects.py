@@ -25,6 +25,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.reports.renames import HostRenames
 from acme_manager.server.services.hosts.status.refusal import find_refusal, is_refused_while_running
 from acme_manager.server.services.hosts.streams.presence import HostPresence
 from acme_manager.server.services.state.state import ClusterState
@@ -42,6 +43,7 @@ class DisconnectDetector:
     ring: ClusterPort
     presence: HostPresence
     reports: HostReportRegistry
+    renames: HostRenames
     state: ClusterState
     clock: Clock
     fetches: CertificateFetchLog
@@ -75,6 +77,8 @@ class DisconnectDetector:
             updated = self._mark_refusal(updated or host) or updated
             if updated is not None and updates < _MAX_UPDATES_PER_CHECK:
                 updates += 1
+                if await self.renames.merge_if_renamed(updated):
+                    continue
                 with suppress(InvalidRequest):  # earlier releases accepted host names that can't be stored
                     self.reports.publish_report(updated)
         if updates:  # a crash of all nodes would lose the marks, and an agent that is gone can't restore them

@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import NamedTuple
 
 import trio
 
 from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.state.tables import NodeAttribute
 
@@ -26,25 +26,19 @@ _HASH_BYTES = 6
 _MAX_PUBLISHED_HOSTS = 10_000  # nearly twice a node's streams; a node attribute takes at most 64 KiB
 
 
-class _Agent(NamedTuple):
-    host_key: str
-    token_id: str
-
-
 class HostPresence:
     """Knows the connected hosts of the whole cluster. Start `publish_forever` before use."""
 
     def __init__(self, ring: ClusterPort, reports: HostReportRegistry) -> None:
         self._reports = reports
         self._attribute = NodeAttribute(ring, "connected-hosts")
-        self._stream_counts = Counter[_Agent]()
+        self._stream_counts = Counter[Agent]()
         self._grace_deadlines: dict[str, float] = {}  # by host key
         self._stream_opened = WakeupEvent()
 
     @contextmanager
-    def track_stream(self, host_key: str, token_id: str) -> Iterator[None]:
+    def track_stream(self, agent: Agent) -> Iterator[None]:
         """Count a host as connected while the block runs, provided that the host has reported with this token."""
-        agent = _Agent(host_key, token_id)
         self._stream_counts[agent] += 1
         self._stream_opened.notify()
         try:
@@ -53,7 +47,8 @@ class HostPresence:
             self._stream_counts[agent] -= 1
             if not self._stream_counts[agent]:
                 del self._stream_counts[agent]
-            if self._has_reported(agent):
+            host_key = self._find_host_key(agent)
+            if host_key:
                 self._grace_deadlines[host_key] = trio.current_time() + _GRACE_SECONDS
 
     def build_connected_check(self) -> Callable[[str], bool]:
@@ -71,7 +66,7 @@ class HostPresence:
             now = trio.current_time()
             self._grace_deadlines = {key: deadline for key, deadline in self._grace_deadlines.items() if deadline > now}
             agents = CooperativeIterator(tuple(self._stream_counts))
-            streaming = [agent.host_key async for agent in agents if self._has_reported(agent)]
+            streaming = filter(None, [self._find_host_key(agent) async for agent in agents])
             host_keys = islice(dict.fromkeys((*streaming, *self._grace_deadlines)), _MAX_PUBLISHED_HOSTS)
             hashes = [_hash_host_key(host_key) async for host_key in CooperativeIterator(host_keys)]
             self._attribute.publish(b"".join(sorted(hashes)))
@@ -79,9 +74,10 @@ class HostPresence:
                 await self._stream_opened.wait()
             await trio.sleep(_PUBLISH_INTERVAL_SECONDS)
 
-    def _has_reported(self, agent: _Agent) -> bool:
-        report = self._reports.all_reports().get(agent.host_key)
-        return report is not None and agent.token_id in report.senders
+    def _find_host_key(self, agent: Agent) -> str:
+        """Return the key of an agent's host; empty if that host has not reported with the agent's token."""
+        report = self._reports.all_reports().get(f"{agent.owner}/{self._reports.machines.find_row_name(agent)}")
+        return report.key if report is not None and agent.token_id in report.senders else ""
 
 
 def _hash_host_key(host_key: str) -> bytes:

@@ -23,6 +23,7 @@ from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS, S
 from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.long_poll import CertificateLongPoll
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.streams.presence import HostPresence
@@ -44,7 +45,7 @@ class StreamRequest:
     digest: str
     watched_keys: Collection[str]
     seconds: float
-    host: str
+    agent: Agent
     announced_urls: tuple[str, ...] | None  # of the nodes, in the response; None if the caller is not told of nodes
 
 
@@ -81,11 +82,10 @@ class AgentStreams:
         Ends without a final event if the token loses its validity or access, or if this node stops or is cut off.
         """
         ends_at = _compute_batched_deadline(request.seconds)
-        host_key = f"{request.token.username}/{request.host}"
         self.open_count += 1
         self._stream_opened.notify()
         try:
-            with self.presence.track_stream(host_key, request.token.id), suppress(NotAuthenticated, Unavailable):
+            with self.presence.track_stream(request.agent), suppress(NotAuthenticated, Unavailable):
                 while not self._is_closed:
                     await self._changes.prepare_list_version(request.access)
                     await self._freshness.confirm_token(request.token.id)
@@ -156,7 +156,8 @@ class AgentStreams:
             digest=snapshot.digest,
             time=int(self._deps.clock.now().timestamp()),
             list_version="" if is_renewal_due else snapshot.list_version,
-            redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible, request.host)),
+            redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible, request.agent.host)),
+            report_due=self._reports.machines.is_report_due(request.agent),
             reconnect_within=self.open_count // (_RECONNECTS_PER_SECOND_AND_NODE * max(self._other_node_count, 1)),
             final=is_final,
         )

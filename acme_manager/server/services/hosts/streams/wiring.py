@@ -7,6 +7,7 @@ from prometheus_client import Gauge
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.reports.renames import HostRenames
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.streams.disconnects import DisconnectDetector
 from acme_manager.server.services.hosts.streams.presence import HostPresence
@@ -20,6 +21,7 @@ def build_agent_streams(
     activity: ActivityServices,
     access: AccessServices,
     reports: HostReportRegistry,
+    renames: HostRenames,
     presence: HostPresence,
     hosts: HostCatalogue,
     isolation: IsolationMonitor,
@@ -47,6 +49,7 @@ def build_agent_streams(
         ring=deps.ring,
         presence=presence,
         reports=reports,
+        renames=renames,
         clock=deps.clock,
         fetches=activity.fetches,
     )

@@ -47,6 +47,15 @@ async def test_alert_about_a_deleted_certificate_prints_the_restore_command() ->
         assert "Restore: acme-manager certificate restore alice/test/gone.test\n" in output
 
 
+async def test_status_shows_the_notice_about_outdated_agents() -> None:
+    async with open_api() as api, serving(api.app) as server:
+        environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
+        assert "Agents" not in (await run_cli("status", environ=environ)).stdout
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web", version="0.1.0"))
+        output = (await run_cli("status", environ=environ)).stdout
+        assert "on 1 host. For the upgrade command, run: acme-manager host upgrade" in output
+
+
 async def test_alert_names_the_owner_of_the_server_certificate_only_among_chosen_owners() -> None:
     async with open_api() as api, serving(api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}

@@ -10,15 +10,18 @@ from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.event_streams import set_members
 
 LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
+NODE_URLS = "https://10.0.0.1:8989,https://10.0.0.2:8989"
 
 
 @pytest.mark.parametrize(
     ("scheme", "headers", "outside", "expected_nodes"),
     [
-        ("https", {}, "", "https://10.0.0.1:8989,https://10.0.0.2:8989"),
+        ("https", {}, "", NODE_URLS),
         ("http", {}, "", ""),
         ("https", {"X-Forwarded-For": "10.0.0.9"}, "", ""),
-        ("https", {}, "https://acme.example.com", ""),
+        ("https", {"Host": "acme.example.com"}, "https://ACME.example.com:443/certificates", ""),
+        ("https", {"Host": "acme.example.com:8989"}, "https://acme.example.com", NODE_URLS),
+        ("https", {"Host": "10.0.0.1:8989"}, "https://10.0.0.1:8989", NODE_URLS),
     ],
 )
 async def test_agents_get_authenticated_node_urls_unless_behind_proxy(

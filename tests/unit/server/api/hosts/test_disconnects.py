@@ -25,6 +25,7 @@ def run_detector(node):
         ring=deps.ring,
         presence=presence,
         reports=services.hosts.reports,
+        renames=services.hosts.renames,
         clock=deps.clock,
     )
     return run_in_background(detector.check_forever)

@@ -88,6 +88,7 @@ class Site:
             ring=ring,
             presence=HostPresence(ring, reports),
             reports=reports,
+            renames=self.harness.services.hosts.renames,
             state=self.harness.state,
             clock=self.clock,
             fetches=self.harness.services.activity.fetches,

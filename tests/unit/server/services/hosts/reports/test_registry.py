@@ -18,7 +18,7 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
 )
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.hosts.reports import registry as module
+from acme_manager.server.services.hosts.reports import capacity
 from acme_manager.server.services.hosts.reports.deployment_totals import HostDeploymentCounts
 from acme_manager.server.services.hosts.reports.record import encode_host_report
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -206,13 +206,13 @@ def test_report_beyond_limits_is_refused_with_reason_and_retry_delay(
         shelf.reports.accept_report("a" * 300, AgentHostReport(host="b" * 250))
     limit = int(re.findall(r"\d+", str(caught.value))[0])
     shelf.reports.accept_report("a" * 300, AgentHostReport(host="b" * (limit - 300)))
-    monkeypatch.setattr(module, "_MAX_HOSTS_PER_OWNER", 1)
+    monkeypatch.setattr(capacity, "_MAX_HOSTS_PER_OWNER", 1)
     shelf.reports.accept_report("alice", REPORT)
     with pytest.raises(InvalidRequest, match=r"'alice' has reached the limit of 1 reporting hosts.*remove hosts"):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="web2"))
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))  # an existing host is still accepted
     shelf.reports.accept_report("bob", REPORT)
-    monkeypatch.setattr(module, "_MAX_TOTAL_BYTES", 300)
+    monkeypatch.setattr(capacity, "_MAX_TOTAL_BYTES", 300)
     with pytest.raises(InvalidRequest, match="the reports of all hosts have reached the total limit of 300 bytes"):
         shelf.reports.accept_report("bob", attrs.evolve(REPORT, version="3" * 200))
 
@@ -222,7 +222,7 @@ def test_owner_that_fills_the_total_limit_does_not_block_other_owners(
 ) -> None:
     for number in range(20):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host=f"web{number}", version="1"))
-    monkeypatch.setattr(module, "_MAX_TOTAL_BYTES", sum(host.size for host in shelf.reports.all_reports().values()))
+    monkeypatch.setattr(capacity, "_MAX_TOTAL_BYTES", sum(host.size for host in shelf.reports.all_reports().values()))
     with pytest.raises(InvalidRequest, match="total limit"):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="another"))
     shelf.reports.accept_report("bob", REPORT)
@@ -231,7 +231,7 @@ def test_owner_that_fills_the_total_limit_does_not_block_other_owners(
 
 
 def test_longest_offline_host_is_evicted_first(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_MAX_HOSTS_PER_OWNER", 2)
+    monkeypatch.setattr(capacity, "_MAX_HOSTS_PER_OWNER", 2)
     for host in ("web1", "web2"):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host=host))
         shelf.clock.at += timedelta(hours=1)

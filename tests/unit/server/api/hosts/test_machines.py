@@ -1,0 +1,228 @@
+"""Renamed, rebuilt and cloned machines, as agents and administrators see them through the API."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import attrs
+import pytest
+import trio
+
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.machine_id import derive_machine_id
+from acme_manager.server.services.hosts.reports.record import encode_host_report
+from tests.unit.server.api.harness import ADMIN, Api, open_api
+from tests.unit.server.api.hosts.event_streams import open_node
+from tests.unit.server.api.hosts.test_disconnects import run_detector
+from tests.unit.server.api.hosts.test_enrollment import HOST, create_enrollment_code, list_visible_domains
+from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
+
+pytestmark = pytest.mark.exhaustive
+
+FIRST_ID = derive_machine_id("system", "first")
+SECOND_ID = derive_machine_id("system", "second")
+
+
+@attrs.define
+class Computer:
+    api: Api
+    host: str = "web"
+    machine_id: str = FIRST_ID
+    bearer: str = ""
+
+    @property
+    def headers(self):
+        return {"Authorization": f"Bearer {self.bearer}"} if self.bearer else {}
+
+    async def install(self, domain="example.com"):
+        body = {
+            "code": await create_enrollment_code(self.api, domain),
+            "host": self.host,
+            "machine_id": self.machine_id,
+        }
+        response = await self.api.client.post(HOST, json=body, headers=self.headers)
+        self.bearer = (await response.get_json())["token"] or self.bearer
+
+    async def report(self, status=204, **fields):
+        certificate = self.api.harness.state.certificates.get("alice/test/example.com")
+        installed = {"issuer": "test", "domain": "example.com", "fingerprint": certificate.fingerprint}
+        body = {"host": self.host, "machine_id": self.machine_id, "certificates": [installed], **fields}
+        response = await self.api.client.post("/api/v1/certificate/report", json=body, headers=self.headers)
+        assert response.status_code == status
+
+    async def connect(self, node):
+        return await node.open_stream(
+            self.headers, host=self.host, machine_id=self.machine_id, certificate="none", stream=1800
+        )
+
+    async def renew_secret(self):
+        response = await self.api.client.post("/api/v1/token/self/renew", headers=self.headers)
+        self.bearer = (await response.get_json())["token"]
+
+    async def count_due_checks(self):
+        response = await self.api.client.get(f"/api/v1/endpoint-checks?host={self.host}", headers=self.headers)
+        return len((await response.get_json())["endpoints"])
+
+
+async def enroll(api):
+    await api.harness.certificates.request(ALICE, certificate_params(domain="example.com"))
+    original = Computer(api)
+    await original.install()
+    await original.report()
+    return original
+
+
+@asynccontextmanager
+async def open_original():
+    clock = MovableClock()
+    async with open_api(clock=clock) as api:
+        yield await enroll(api), clock
+
+
+async def report_in_turn(*computers):
+    for computer in computers:
+        await computer.report()
+
+
+async def list_hosts(api, field="status"):
+    response = await api.client.get("/api/v1/hosts", headers=ADMIN)
+    return {host["name"]: host[field] for host in await response.get_json()}
+
+
+async def list_alert_titles(api):
+    response = await api.client.get("/api/v1/alerts", headers=ADMIN)
+    return [alert["title"] for alert in await response.get_json() if "web" in alert["title"]]
+
+
+@pytest.mark.parametrize(("name", "machine_id"), [("web", SECOND_ID), ("web2", FIRST_ID), ("web2", SECOND_ID)])
+async def test_clone_is_listed_and_gets_its_own_token_from_an_install_command(name, machine_id):
+    async with open_original() as (original, clock):
+        api = original.api
+        clone = attrs.evolve(original, host=name, machine_id=machine_id)
+        for computer in (clone, original, clone):
+            assert "web" in await list_hosts(api)
+            await computer.report()
+        hosts = await list_hosts(api, "cloned")
+        assert list(hosts.values()) == [True, True]
+        assert await list_alert_titles(api) == [get_runbook_entry("cloned host").format_title(", ".join(hosts))]
+
+        await api.harness.certificates.request(ALICE, certificate_params(domain="staging.example.com"))
+        await clone.install("staging.example.com")
+        await clone.report()
+        assert await list_hosts(api) == dict.fromkeys(hosts, "ok")
+        assert await list_visible_domains(api, clone.bearer) == {"example.com", "staging.example.com"}
+        copied_secret = original.bearer
+        await original.install()
+        assert original.bearer == copied_secret
+
+        clock.at += timedelta(days=46)
+        for computer in (original, clone):
+            await computer.renew_secret()
+            await computer.report()
+        assert original.bearer != copied_secret
+        response = await api.client.delete(f"/api/v1/hosts/alice/{max(hosts)}?revoke_tokens=true", headers=ADMIN)
+        assert response.status_code == 204
+        await clone.report(status=401)
+        assert await list_visible_domains(api, original.bearer) == {"example.com"}
+
+
+@pytest.mark.parametrize(("name", "machine_id"), [("web", SECOND_ID), ("web2", "")])
+async def test_clone_gets_its_own_token_before_its_first_report(name, machine_id):
+    async with open_original() as (original, _):
+        clone = attrs.evolve(original, host=name, machine_id=machine_id)
+        await clone.install()
+        await report_in_turn(clone, original, clone)
+        (first_token,), (second_token,) = (await list_hosts(original.api, "token_ids")).values()
+        assert first_token != second_token
+        assert await list_alert_titles(original.api) == []
+
+
+async def test_rebuilds_rollbacks_and_runs_without_root_keep_one_row():
+    without_uuid = derive_machine_id("system", "")
+    restarts = [derive_machine_id(str(number), "") for number in range(15)]
+    async with open_original() as (original, _):
+        for machine_id in (*[without_uuid, FIRST_ID] * 2, SECOND_ID, FIRST_ID, *restarts, ""):
+            await original.report(machine_id=machine_id)
+            assert await list_hosts(original.api) == {"web": "ok"}
+        await original.report(status=400, machine_id="0" * 32)
+
+
+async def test_hosts_with_a_shared_token_are_listed_by_name():
+    async with open_original() as (original, _):
+        first = Computer(original.api, "a", bearer=original.api.token()["Authorization"].split()[1])
+        group = [first, attrs.evolve(first, host="b"), attrs.evolve(first, machine_id=SECOND_ID)]
+        await report_in_turn(*group * 3)
+        assert await list_hosts(original.api) == {"a": "ok", "b": "ok", "web": "ok"}
+
+
+async def test_machines_are_recorded_only_once_all_nodes_support_them(monkeypatch):
+    async with open_api() as api:
+        with monkeypatch.context() as patch:
+            patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.MACHINE_IDENTIFIERS - 1)
+            original = await enroll(api)
+            computers = [original, attrs.evolve(original, machine_id=SECOND_ID)] * 2
+            await report_in_turn(*computers)
+            (row,) = api.services.hosts.reports.all_reports().values()
+            assert b"machine" not in encode_host_report(row)
+        await report_in_turn(*computers)
+        assert len(await list_hosts(api)) == 2
+
+
+async def test_renamed_host_keeps_its_destinations_and_endpoints():
+    async with open_original() as (computer, clock):
+        api = computer.api
+        endpoint = {"address": "example.com:443", "agent": "web"}
+        assert (await api.client.post("/api/v1/endpoints", json=endpoint, headers=api.token())).status_code == 201
+        for destination in ("nas", "printer"):
+            await computer.report(host=destination, version="1 on web")
+        computer.host = "shop"
+        for _ in range(3):
+            await computer.report(host="nas", version="2 on shop")
+            await computer.report()
+            assert await computer.count_due_checks() == 1
+            clock.at += timedelta(minutes=61)
+        assert await list_hosts(api, "agent_version") == {"shop": "", "nas": "2 on shop", "printer": "1 on shop"}
+
+
+async def test_name_and_identifier_of_another_host_give_neither_its_endpoints_nor_its_row():
+    async with open_original() as (original, clock):
+        api = original.api
+        endpoint = {"address": "example.com:443", "agent": "web"}
+        assert (await api.client.post("/api/v1/endpoints", json=endpoint, headers=api.token())).status_code == 201
+        other = Computer(api, "mail")
+        await other.install()
+        for name in ("web", "mail", "mail"):
+            other.host = name
+            await other.report()
+            assert await other.count_due_checks() == 0
+            clock.at += timedelta(hours=3)
+        assert set(await list_hosts(api)) == {"web", "mail"}
+
+
+async def test_old_name_of_a_service_is_merged_when_its_stream_is_gone(autojump_clock):
+    async with open_node() as node, run_detector(node):
+        original = await enroll(node.api)
+        stream = await original.connect(node)
+        await original.report(host="shop")
+        await trio.sleep(600)
+        assert await list_hosts(node.api) == {"web": "ok", "shop": "ok"}
+        assert stream.events[-1].report_due
+        stream.scope.cancel()
+        await trio.sleep(480)
+        assert await list_hosts(node.api) == {"shop": "ok"}
+
+
+async def test_clone_does_not_hide_that_the_agent_of_the_original_has_stopped(autojump_clock):
+    async with open_node() as node, run_detector(node):
+        original = await enroll(node.api)
+        clone = attrs.evolve(original, machine_id=SECOND_ID)
+        streams = [await original.connect(node), await clone.connect(node)]
+        for computer, due in ((clone, [True, False]), (original, [False, True]), (clone, [False, False])):
+            await computer.report()
+            await trio.sleep(60)
+            assert [stream.events[-1].report_due for stream in streams] == due
+        streams[0].scope.cancel()
+        await trio.sleep(480)
+        assert await list_alert_titles(node.api) == [get_runbook_entry("disconnected").format_title("web")]
