@@ -11,7 +11,6 @@ from pathlib import Path
 
 import attrs
 import trio
-from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.setup_dialogue import print_lines
@@ -36,9 +35,7 @@ from acme_manager.agent.setup.targets.remote.existing import list_delivered_entr
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.agent.verification.evidence import NO_EVIDENCE
-from acme_manager.agent.verification.evidence_store import EvidenceStore
-from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
+from acme_manager.agent.verification.evidence_store import forget_web_sites
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
@@ -181,11 +178,7 @@ def _list_entry_files(common: CommonSection, identity: str) -> Collection[str]:
 def _forget_service(service: LocalService, remaining: AgentConfig) -> None:
     """Keep the agent from missing a web server's sites, and from deleting the files of a removed entry."""
     if not service.export:
-        store = EvidenceStore()
-        known = store.load(remaining.common).get(service.identity, NO_EVIDENCE)
-        ports = {endpoint: port for endpoint, port in known.ports.items() if port.program not in WEB_SERVER_PROGRAMS}
-        known = replace(known, ports=ports, left_out_names=frozenset(), misrouted_names=frozenset())
-        store.save(remaining.common, {service.identity: known})
+        forget_web_sites(remaining.common, service.identity)
     if service.identity not in remaining.certificates_by_identity:
         state_file = trio.run(open_state_file, remaining.common)
         trio.run(state_file.set_entry, service.identity, None)

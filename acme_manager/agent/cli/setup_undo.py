@@ -17,6 +17,7 @@ from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED
 from acme_manager.agent.cli.web_server_undo import plan_web_server_undo
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.agent_files import (
     AGENT_SERVICE,
     AgentInstallation,
@@ -34,6 +35,7 @@ from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
 )
+from acme_manager.agent.verification.evidence_store import forget_web_sites
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -78,6 +80,8 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     previous_config = _load_valid_config(places)
     with defer_interruption() as interruption:
         notes = web_server_undo.apply(interruption, force=flags.force, disables_modules=True)
+        if previous_config is not None:
+            _forget_reverted_sites(previous_config, web_server_undo.edits)
         _revert_agent(places, agent_files or {}, selected_setups)
         config = _load_valid_config(places)
         undoes_install = not all(setup.metadata.description for setup in selected_setups)
@@ -93,6 +97,16 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     if config is None or agent_files is None:
         return 0
     return _verify_restored_services(places, config, selected_setups)
+
+
+def _forget_reverted_sites(config: AgentConfig, edits: Sequence[ConfigFileEdit]) -> None:
+    """Keep the agent from reporting the sites whose TLS settings an undo has removed."""
+    if config.common.certificate_dir is None:
+        return
+    for identity in config.certificates_by_identity:
+        files = map(str, get_certificate_paths(config.common, identity).list_public_paths())
+        if any(edit.after.count(file) < edit.before.count(file) for file in files for edit in edits):
+            forget_web_sites(config.common, identity)
 
 
 def _has_unfinished_service_changed(

@@ -6,6 +6,7 @@ certificate counts until a probe shows that it is gone. Does no I/O.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 
 import msgspec
@@ -14,13 +15,15 @@ from msgspec.structs import replace
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.state.local_deployments import START_GRACE_SECONDS
 from acme_manager.agent.verification.listeners import CONTAINER_SEPARATOR
-from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result
+from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result, select_worst_probe_result
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _CLOSED_PORT_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
+_FORGET_PORTS_ADVICE = f"delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent"
 
 
 class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -33,6 +36,9 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_faulty: bool = False  # the last answer was not the installed certificate
     is_closed: bool = False  # nothing listens on the port
     silent_since: float = 0.0  # Unix time of the first verification without an answer; 0 while the port answers
+    server_id: str = ""  # see `WebServerConfig.server_id`
+    caught_names: frozenset[str] = frozenset()  # which have reached their site through a pattern or as the default
+    lost_sites: dict[str, str] = {}  # the site's file for each name that is still configured, but no longer served
 
     def is_restarting(self, unix_now: float) -> bool:
         """Return True if the port has stopped answering only a moment ago."""
@@ -54,6 +60,8 @@ class PortSurvey(msgspec.Struct, frozen=True, kw_only=True):
     serving: Mapping[str, KnownPort]
     unanswered: Collection[str]  # known ports that listen, but whose probes have failed or are still to come
     listening: Collection[str]
+    unconfigured: Collection[str] = ()  # closed ports for which the running web server no longer has a TLS site
+    lost_sites: Mapping[str, dict[str, str]] = {}  # for `KnownPort.lost_sites`
 
 
 class ServiceEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -103,9 +111,15 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         return replace(self, check_failures=failures, check_lacks_chain=lacks_chain)
 
     def with_survey(self, survey: PortSurvey, unix_now: float) -> CertificateEvidence:
-        """Return the evidence with updated ports. A port that answers without the certificate is forgotten."""
+        """Return the evidence with updated ports.
+
+        A port that answers without the certificate, or was removed from the configuration, is forgotten unless one of
+        its sites is still configured.
+        """
         ports = dict(survey.serving)
         for endpoint, known in self.ports.items():
+            if endpoint in survey.unconfigured:
+                continue
             silent_since = known.silent_since or unix_now
             if endpoint in survey.unanswered:
                 is_faulty = known.is_faulty or ports.get(endpoint, known).is_faulty  # other names may have answered
@@ -114,6 +128,12 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
                 ports[endpoint] = replace(known, is_closed=True, silent_since=silent_since)
         if any(port.program in WEB_SERVER_PROGRAMS for port in survey.serving.values()):  # the sites have moved
             ports = {endpoint: port for endpoint, port in ports.items() if not port.is_closed_web_port(unix_now)}
+        for endpoint, lost_sites in survey.lost_sites.items():
+            known = self.ports[endpoint]
+            is_closed = endpoint not in survey.listening
+            port = ports.get(endpoint, KnownPort(program=known.program, server_id=known.server_id, is_closed=is_closed))
+            caught_names = port.caught_names | known.caught_names.intersection(lost_sites)
+            ports[endpoint] = replace(port, lost_sites=lost_sites, caught_names=caught_names)
         return replace(self, ports=ports)
 
     def list_addresses(self) -> list[str]:
@@ -139,10 +159,13 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
             if port.serials and port.is_closed_web_port(unix_now):
                 message = (
                     f"{port.program} no longer listens on {endpoint}: start {port.program}. If the site was "
-                    f"removed on purpose, delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent"
+                    f"removed on purpose, {_FORGET_PORTS_ADVICE}"
                 )
                 fault = ServiceFault(code=ServiceFaultCode.OTHER, service=port.program, message=message, has_fix=True)
                 return TlsProbeResult(ok=False, message=message, faults=(fault,))
+        lost = self._describe_lost_sites()
+        if lost is not None:
+            return select_worst_probe_result([lost, observed]) if observed else lost
         unconfirmed = self.find_unconfirmed_ports(unix_now)
         if not unconfirmed or (observed is not None and observed.is_failure):
             return observed
@@ -157,6 +180,26 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
                     "probes: check the service's log"
                 )
         return None
+
+    def _describe_lost_sites(self) -> TlsProbeResult | None:
+        """Return the failure for the sites that have lost their TLS settings; None if there are none."""
+        names_by_site = defaultdict[tuple[str, str], set[str]](set)
+        for port in self.ports.values():
+            for name in port.lost_sites.keys() - self.left_out_names:
+                names_by_site[port.program, port.lost_sites[name]].add(name)
+        faults = []
+        for (program, file), names in sorted(names_by_site.items()):
+            message = (
+                f"{program} no longer serves HTTPS for {format_truncated_name_list(sorted(names))}, because the site "
+                f"in {file} has no TLS settings: restore the settings and reload {program}, or run a new install "
+                "command. If a deployment tool writes that file, add the settings to the tool's copy. If HTTPS was "
+                f"turned off on purpose, {_FORGET_PORTS_ADVICE}"
+            )
+            has_open_port = any(names & port.lost_sites.keys() for port in self.ports.values() if not port.is_closed)
+            code = ServiceFaultCode.WRONG_CERTIFICATE if has_open_port else ServiceFaultCode.OTHER
+            sites = tuple(sorted(names))
+            faults.append(ServiceFault(code=code, service=program, sites=sites, message=message, has_fix=True))
+        return TlsProbeResult(ok=False, message=faults[0].message, faults=tuple(faults)) if faults else None
 
 
 NO_EVIDENCE = CertificateEvidence()

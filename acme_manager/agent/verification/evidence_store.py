@@ -19,6 +19,7 @@ from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificat
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
 from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.hosts.legacy_reports import translate_probe_message
 
 _log = structlog.get_logger(__name__)
@@ -75,6 +76,16 @@ class EvidenceStore:
             write_text_durably(_build_path(common.certificate_dir), content.decode())
         self._unwritten = {}
         self._is_damaged = False
+
+
+def forget_web_sites(common: CommonSection, identity: str) -> None:
+    """Keep verification from missing a certificate's sites, which were removed on purpose. Raises OSError."""
+    store = EvidenceStore()
+    known = store.load(common).get(identity, NO_EVIDENCE)
+    ports = {endpoint: port for endpoint, port in known.ports.items() if port.program not in WEB_SERVER_PROGRAMS}
+    updated = replace(known, ports=ports, left_out_names=frozenset(), misrouted_names=frozenset())
+    if updated != known:
+        store.save(common, {identity: updated})
 
 
 def _add_missing_faults(evidence: CertificateEvidence) -> CertificateEvidence:

@@ -24,7 +24,14 @@ from acme_manager.agent.verification.coverage import (
 )
 from acme_manager.agent.verification.evidence import KnownPort, PortSurvey
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener, find_tcp_listeners, has_been_reloaded
+from acme_manager.agent.verification.listeners import (
+    CONTAINER_SEPARATOR,
+    LocalServiceId,
+    TcpListener,
+    find_tcp_listeners,
+    has_been_reloaded,
+)
+from acme_manager.agent.verification.lost_sites import find_config_of_port, find_sites_without_tls, select_served_names
 from acme_manager.agent.verification.name_lookup import require_names_at_resolved_addresses
 from acme_manager.agent.verification.observations import PortAnswers, ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
@@ -32,7 +39,7 @@ from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_pro
 from acme_manager.agent.verification.service_config import (
     find_certificates_in_service_settings,
 )
-from acme_manager.agent.verification.sites import HostSites, PortSites, locate_sites
+from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch, locate_sites
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from acme_manager.common.tls_probe.handshake import open_tcp_connection
 from acme_manager.common.tls_probe.judge import CertificateJudge
@@ -43,6 +50,8 @@ from acme_manager.common.tls_probe.starttls import (
 from acme_manager.common.tls_probe.target import IMPLICIT_TLS_PORTS, STARTTLS_PROTOCOL_BY_PORT
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
+from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
 
@@ -152,7 +161,10 @@ class LocalServiceProber:
         return observations
 
     def survey_ports(
-        self, known_ports: Mapping[str, KnownPort], observations: Sequence[ServedCertificateObservation]
+        self,
+        known_ports: Mapping[str, KnownPort],
+        observations: Sequence[ServedCertificateObservation],
+        leaf: LeafCertificate,
     ) -> PortSurvey:
         """Return what the last call of `probe_services` has shown about the ports of one certificate."""
         observations_by_listener = defaultdict(list)
@@ -180,11 +192,38 @@ class LocalServiceProber:
                         if observation.is_current or observation.needs_reload
                     ),
                     is_faulty=not all(observation.is_current for observation in observed),
+                    server_id=sites.config.server_id if sites.config else "",
+                    caught_names=frozenset(
+                        observation.name for observation in observed if observation.site_match is SiteMatch.CAUGHT
+                    )
+                    | (known.caught_names & (names - sites.names) if known else set()),
                 )
             pending_names = self._pending_names.get(listener)
             if known and pending_names and (not observed or known.names & pending_names):
                 unanswered.add(endpoint)
-        return PortSurvey(serving=serving, unanswered=unanswered, listening=listening)
+        survey = PortSurvey(serving=serving, unanswered=unanswered, listening=listening)
+        return self._add_configuration_changes(survey, known_ports, leaf)
+
+    def _add_configuration_changes(
+        self, survey: PortSurvey, known_ports: Mapping[str, KnownPort], leaf: LeafCertificate
+    ) -> PortSurvey:
+        """Return the survey with the ports and sites whose TLS settings are gone from a web server's configuration."""
+        unconfigured = set[str]()
+        lost_sites = defaultdict[str, dict[str, str]](dict)
+        for endpoint, known in known_ports.items():
+            config = find_config_of_port(self._host, endpoint, known)
+            if config is None or endpoint in survey.unanswered:
+                continue
+            if endpoint not in survey.listening:
+                tls_ports = {address.port for site in config.sites for address in site.addresses}
+                if tls_ports.intersection(parse_check_ports(endpoint.partition(CONTAINER_SEPARATOR)[0])):
+                    continue
+                unconfigured.add(endpoint)
+            files = find_sites_without_tls(known, config)
+            for name in files.keys() - select_served_names(files, self._probes.values()):
+                if is_name_covered(leaf.names, name):
+                    lost_sites[endpoint][name] = files[name]
+        return replace(survey, unconfigured=unconfigured, lost_sites=lost_sites)
 
     def _add_known_services(self, installed: InstalledCertificateIndex, listening: Sequence[TcpListener]) -> None:
         """Count services as readers of the certificates that they have served, so that all their ports are probed."""
@@ -430,7 +469,11 @@ def _select_names_for_web_port(
     listener: TcpListener, sites: PortSites, installed: InstalledCertificateIndex
 ) -> Sequence[str]:
     """Return the configured names that concern an installed certificate, and the names in all certificates."""
-    configured = list_hostnames_to_probe(sites.names.union(*(leaf.names for leaf in sites.leaves)))
+    names = sites.names.union(*(leaf.names for leaf in sites.leaves))
+    if sites.config:
+        for known in installed.known_ports[listener.endpoint].values():
+            names.update(find_sites_without_tls(known, sites.config))
+    configured = list_hostnames_to_probe(names)
     return [
         NO_NAME,
         *(name for name in configured if installed.find_responsible_certificates(name, listener.endpoint)),

@@ -305,7 +305,7 @@ class DeploymentVerifier:
             for identity, leaf in leaves.items():
                 observed = observations.get(identity, ())
                 known = stored.get(identity, NO_EVIDENCE)
-                known = known.with_survey(fresh_prober.survey_ports(known.ports, observed), now.timestamp())
+                known = known.with_survey(fresh_prober.survey_ports(known.ports, observed, leaf), now.timestamp())
                 silent_service = _describe_silent_service(known, fresh_prober.gaps.get(identity, ()), now)
                 if silent_service:
                     reasons[identity] = silent_service
@@ -466,7 +466,7 @@ class DeploymentVerifier:
         for identity, leaf in leaves.items():
             observed = observations.get(identity, ())
             known = evidence[identity]
-            known = known.with_survey(self.prober.survey_ports(known.ports, observed), now.timestamp())
+            known = known.with_survey(self.prober.survey_ports(known.ports, observed, leaf), now.timestamp())
             left_out = select_unserved_names(known, leaf, chain.from_iterable(observations.values()))
             known = replace(known, left_out_names=left_out, misrouted_names=known.misrouted_names & left_out)
             gaps = [*self.prober.gaps.get(identity, ()), *find_left_out_gaps(identity, left_out)]

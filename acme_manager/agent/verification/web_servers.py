@@ -18,8 +18,9 @@ from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.certificates import read_site_leaves
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
-from acme_manager.agent.web_config.model import Site, WebConfigUnreadable
+from acme_manager.agent.web_config.model import ServerSites, Site, WebConfigUnreadable
 from acme_manager.agent.web_config.nginx import read_nginx_sites
+from acme_manager.agent.web_config.site_roles import is_catch_all
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 
 _MAX_PROGRAM_BYTES = 32 << 20
@@ -35,6 +36,9 @@ class WebServerConfig(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     sites: Sequence[Site] = ()
     leaves: Mapping[Path, LeafCertificate] = {}  # in the sites' certificate files
     error: str = ""
+    tls_names: frozenset[str] = frozenset()  # of all `sites`
+    plain_site_files: Mapping[str, Path] = {}  # of the sites without TLS, by name or pattern
+    server_id: str = ""  # tells a host's web servers apart, across restarts; empty if the sites without TLS are unknown
 
     def list_leaves(self, site: Site) -> list[LeafCertificate]:
         """Return the certificates that a site is configured with, as far as their files are readable."""
@@ -79,10 +83,21 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
         return WebServerConfig(files=files, error=f"{error.filename} can't be read: {error.strerror}")
     except ValueError:
         return WebServerConfig(files=files, error="the configuration contains an invalid path or number")
-    return WebServerConfig(files=files, sites=sites, leaves=dict(read_site_leaves(files, sites)))
+    plain_site_files = {name: block.path for block, names in sites.plain for name in names}
+    for block, _ in sites.plain:
+        if is_catch_all(block):
+            plain_site_files.setdefault("*", block.path)
+    return WebServerConfig(
+        files=files,
+        sites=sites.tls,
+        leaves=dict(read_site_leaves(files, sites.tls)),
+        tls_names=frozenset(name for site in sites.tls for name in site.names),
+        plain_site_files=plain_site_files,
+        server_id=f"{listener.service.container}:{sites.main_file}" if sites.main_file else "",
+    )
 
 
-def _read_nginx(files: ConfigFiles, process: Path) -> Sequence[Site]:
+def _read_nginx(files: ConfigFiles, process: Path) -> ServerSites:
     arguments = _read_strings(process / "cmdline")
     if arguments[0].startswith(_NGINX_TITLE):  # the title joins the arguments with spaces
         arguments = [word for option in re.split(r" (?=-)", arguments[0].strip()) for word in option.split(" ", 1)]
@@ -94,7 +109,7 @@ def _read_nginx(files: ConfigFiles, process: Path) -> Sequence[Site]:
     return read_nginx_sites(files, (process / "cwd").readlink() / prefix / main_file)
 
 
-def _read_apache(files: ConfigFiles, process: Path) -> Sequence[Site]:
+def _read_apache(files: ConfigFiles, process: Path) -> ServerSites:
     arguments = _read_strings(process / "cmdline")
     environ = _read_environment(process)
     defaults = _read_compiled_defaults(process, _APACHE_DEFAULTS)
@@ -110,7 +125,7 @@ def _read_apache(files: ConfigFiles, process: Path) -> Sequence[Site]:
     )
 
 
-def _read_haproxy(files: ConfigFiles, process: Path) -> Sequence[Site]:
+def _read_haproxy(files: ConfigFiles, process: Path) -> ServerSites:
     arguments = _read_strings(process / "cmdline")
     environ = _read_environment(process)
     paths = _list_option_values(arguments, "-f")
@@ -118,10 +133,10 @@ def _read_haproxy(files: ConfigFiles, process: Path) -> Sequence[Site]:
         paths += arguments[arguments.index("--") + 1 :]
     folder = _find_start_folder(process, environ) / _get_option(arguments, "-C", "")
     sites = read_haproxy_sites(files, [Path(path) for path in paths], folder=folder, environ=environ)
-    return [site for site in sites if not site.is_quic_only]  # the probes use TCP
+    return ServerSites(tls=[site for site in sites if not site.is_quic_only])  # the probes use TCP
 
 
-_READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], Sequence[Site]]] = {
+_READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], ServerSites]] = {
     **dict.fromkeys(("nginx", "nginx-debug", "openresty"), _read_nginx),
     **dict.fromkeys(("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker"), _read_apache),
     "haproxy": _read_haproxy,

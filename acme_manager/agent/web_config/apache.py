@@ -19,6 +19,7 @@ from acme_manager.agent.web_config.model import (
     ANY_IPV6_ADDRESS,
     ANY_PORT,
     Directive,
+    ServerSites,
     Site,
     SiteAddress,
     build_syntax_error,
@@ -89,11 +90,15 @@ def read_apache_directives(
     return directives, preprocessor.server_root
 
 
-def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Sequence[Site]:
-    """Return the virtual hosts at addresses with TLS. Has the options and errors of `read_apache_directives`."""
+def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> ServerSites:
+    """Return the virtual hosts with and without TLS. Has the options and errors of `read_apache_directives`."""
     directives, server_root = read_apache_directives(files, main_file, **options)
     tls_sites = list_tls_sites(directives, server_root)
-    return [*tls_sites, *_list_sites_with_inherited_tls(directives, server_root, tls_sites)]
+    tls_sites = [*tls_sites, *_list_sites_with_inherited_tls(directives, server_root, tls_sites)]
+    tls_blocks = {id(site.block) for site in tls_sites}
+    plain_blocks = (block for block in directives if block.name == "virtualhost" and id(block) not in tls_blocks)
+    plain = [(block, list_server_names(block)) for block in plain_blocks]
+    return ServerSites(main_file=server_root / main_file, tls=tls_sites, plain=plain)
 
 
 def _list_sites_with_inherited_tls(

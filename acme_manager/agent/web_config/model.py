@@ -56,6 +56,14 @@ class Site(msgspec.Struct, frozen=True, kw_only=True):
     is_quic_only: bool = False
 
 
+class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
+    """The sites of a web server. `plain` has the blocks without TLS and their names, if `main_file` is set."""
+
+    main_file: Path | None = None
+    tls: Sequence[Site]
+    plain: Sequence[tuple[Directive, Sequence[str]]] = ()
+
+
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:
     """Return the arguments of all directives with a name, which is given in lower case."""
     return [word for directive in directives if directive.name == name for word in directive.words[1:]]

@@ -13,6 +13,7 @@ from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
     Directive,
+    ServerSites,
     Site,
     SiteAddress,
     build_syntax_error,
@@ -90,8 +91,8 @@ def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Dir
     return [directive for block in blocks if block.name == "http" for directive in block.children]
 
 
-def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
-    """Return the `server` blocks that accept HTTPS. Raises WebConfigUnreadable."""
+def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:
+    """Return the `server` blocks with and without HTTPS. Raises WebConfigUnreadable."""
     http = read_nginx_http_context(files, main_file)
     servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
     socket_options: dict[tuple[str, int], set[str]] = {}  # an option of one block applies to all blocks at the address
@@ -100,9 +101,13 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
             socket_options.setdefault(address, set()).update(options)
     inherited_files = list_arguments(http, "ssl_certificate")
     sites = []
+    plain = []
     for block, listens in servers:
         tls_addresses = [address for address in listens if "ssl" in socket_options[address]]
-        if not tls_addresses or "on" in list_arguments(block.children, "ssl_reject_handshake"):
+        if not tls_addresses:
+            plain.append((block, list(list_server_names(block))))
+            continue
+        if "on" in list_arguments(block.children, "ssl_reject_handshake"):
             continue
         certificate_files = list_arguments(block.children, "ssl_certificate") or inherited_files
         site = Site(
@@ -117,7 +122,7 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> Sequence[Site]:
             is_default=any({"default_server", "default"} & listens[address] for address in tls_addresses),
         )
         sites.append(site)
-    return sites
+    return ServerSites(main_file=main_file, tls=sites, plain=plain)
 
 
 def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:

@@ -42,7 +42,7 @@ def test_only_a_site_for_the_name_clears_the_name(tmp_path: Path, server_names, 
     config = tmp_path / "nginx.conf"
     servers = "".join(f"server {{ listen 443 ssl; server_name {name}; }}" for name in server_names)
     config.write_text(f"http {{ {servers} }}")
-    assert is_cleared(read_nginx_sites(ConfigFiles(), config), was_misrouted=was_misrouted) == expected
+    assert is_cleared(read_nginx_sites(ConfigFiles(), config).tls, was_misrouted=was_misrouted) == expected
 
 
 @pytest.mark.parametrize("routed_name", [NAME, "www.a.test"])

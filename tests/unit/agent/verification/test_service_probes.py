@@ -449,7 +449,11 @@ async def test_wildcards_stay_a_pair_for_a_name_with_its_own_certificate(host: H
 async def test_earlier_version_without_a_common_name_is_outdated(host: Host) -> None:
     host.serve(DOVECOT, 993, **{"": WILDCARD})
     before = await host.sights.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
-    evidence = {"ours": CertificateEvidence().with_survey(host.sights.survey_ports({}, before["ours"]), 0)}
+    evidence = {
+        "ours": CertificateEvidence().with_survey(
+            host.sights.survey_ports({}, before["ours"], before["ours"][0].leaf), 0
+        )
+    }
     await host.sights.probe_services(InstalledCertificateIndex({"ours": SHOP_RSA}, {}, NOW, evidence=evidence))
     assert host.sights.outdated_identities == {"ours"}
 

@@ -192,7 +192,7 @@ async def test_advice_names_the_default_site_of_apache(
     files = ConfigFiles(tmp_path)
     config = WebServerConfig(
         files=files,
-        sites=read_apache_sites(files, Path("/main"), server_root=Path("/")),
+        sites=read_apache_sites(files, Path("/main"), server_root=Path("/")).tls,
         leaves={Path("/placeholder"): PLACEHOLDER, Path("/ours"): WILDCARD},
     )
     listener = TcpListener(NGINX, "apache2", "::1", 443, frozenset(), bound_address="::")

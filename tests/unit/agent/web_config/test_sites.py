@@ -35,7 +35,7 @@ def test_nginx_site_has_the_options_of_its_socket(tmp_path: Path) -> None:
         server { listen 80; server_name plain.test; }
     }"""
     files = write_files(tmp_path, main=main, names="server_name .A.test # old.test\n _;")
-    assert summarize(read_nginx_sites(files, MAIN)) == [
+    assert summarize(read_nginx_sites(files, MAIN).tls) == [
         ({"a.test", "*.a.test"}, SiteAddress("0.0.0.0", 443, proxy_protocol=True), SiteAddress("::1", 444))
     ]
 
@@ -56,7 +56,7 @@ def test_apache_conditions_variables_and_macros_are_applied(tmp_path: Path) -> N
       Use Site staging
     </IfDefine>"""
     files = write_files(tmp_path, main=main)
-    sites = read_apache_sites(files, MAIN, server_root=MAIN.parent, defines=["LIVE"], environ={"PORT": "444"})
+    sites = read_apache_sites(files, MAIN, server_root=MAIN.parent, defines=["LIVE"], environ={"PORT": "444"}).tls
     assert summarize(sites) == [({"shop.test"}, SiteAddress("*", 444))]
 
 
@@ -80,7 +80,7 @@ def test_links_stay_in_a_container_and_new_files_are_noticed(tmp_path: Path) -> 
     (tmp_path / "enabled/link").symlink_to("/../site")
     os.mkfifo(tmp_path / "enabled/pipe")
     os.utime(tmp_path / "enabled", (0, 0))
-    assert len(read_nginx_sites(files, MAIN)) == 1
+    assert len(read_nginx_sites(files, MAIN).tls) == 1
     assert not files.have_changed()
     (tmp_path / "enabled/new").touch()
     assert files.have_changed()
@@ -107,7 +107,7 @@ def test_error_names_the_file_without_quoting_it(tmp_path: Path, text: str, prob
 )
 def test_apache_site_inherits_the_global_name(tmp_path: Path, address: str, line: str, names: set[str]) -> None:
     main = f"<VirtualHost {address}:443>\nSSLEngine on\n{line}\n</VirtualHost>\nServerName Main.test:80"
-    (site,) = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent)
+    (site,) = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent).tls
     assert site.names == names
 
 
@@ -195,5 +195,5 @@ def test_apache_site_has_the_tls_of_its_address(tmp_path: Path, addresses: str, 
     <VirtualHost {addresses}>
       ServerName shop.test
     </VirtualHost>"""
-    _, *sites = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent)
+    _, *sites = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent).tls
     assert summarize(sites) == ([({"shop.test"}, SiteAddress("*", 443))] if has_tls else [])
