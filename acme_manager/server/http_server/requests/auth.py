@@ -43,6 +43,8 @@ RouteHandler = Callable[..., Awaitable[Response]]
 API_KEY_ACTOR = "API key"
 _MISSING_HEADER_MESSAGE = "authorization Header is missing or empty"
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_AGENT_USER_AGENT_PREFIX = "acme-manager-client/"
+_NUMERIC_ADDRESS = re.compile(r"[0-9.]+|[0-9a-f:]+")
 _READ_METHODS = frozenset({"GET", "HEAD"})  # these change nothing, and return no secret to administrators
 
 
@@ -140,8 +142,9 @@ def authenticate_bearer(bearer: str) -> Token:
     error = current_request().token_check_error
     if error is not None:
         raise error
+    refused_agents = current_services().activity.refused_agents
     try:
-        return current_services().access.tokens.authenticate(bearer)
+        token = current_services().access.tokens.authenticate(bearer)
     except NotAuthenticated as refusal:
         note_refused_token(bearer)
         if isinstance(refusal, TokenExpired):  # the secret proves that a client still depends on the token
@@ -150,7 +153,22 @@ def authenticate_bearer(bearer: str) -> Token:
         elif isinstance(refusal, SecretSuperseded):
             token_id, _ = decode_bearer_token(bearer)
             current_services().activity.fetches.record_superseded_secret(token_id)
+        if not isinstance(refusal, TokenExpired) and _claims_to_be_agent():  # an expired token has its own alert
+            refused_agents.record_refusal(_describe_agent_address(), current_request().refused_token_id)
         raise
+    if refused_agents.has_refusals and _claims_to_be_agent():
+        refused_agents.record_acceptance(_describe_agent_address(), token)
+    return token
+
+
+def _claims_to_be_agent() -> bool:
+    return current_request().headers.get("User-Agent", "").startswith(_AGENT_USER_AGENT_PREFIX)
+
+
+def _describe_agent_address() -> str:
+    """Return the sender's address for a notification, in which an unauthenticated sender may place no text."""
+    address, forwarded_for = get_throttling_source()
+    return describe_client_address() if _NUMERIC_ADDRESS.fullmatch(forwarded_for) else address
 
 
 def note_refused_token(bearer: str) -> None:

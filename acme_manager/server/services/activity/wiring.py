@@ -13,6 +13,7 @@ from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.activity.long_poll import CertificateLongPoll
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
+from acme_manager.server.services.activity.refused_agents import RefusedAgentMonitor
 from acme_manager.server.services.activity.signals import UiChangeNotifier
 from acme_manager.server.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -31,6 +32,7 @@ class ActivityServices:
     fetches: CertificateFetchLog
     node_status: NodeStatusExchange
     plain_http: PlainHttpMonitor
+    refused_agents: RefusedAgentMonitor
 
 
 def build_activity_services(deps: NodeDeps) -> ActivityServices:
@@ -52,6 +54,7 @@ def build_activity_services(deps: NodeDeps) -> ActivityServices:
         fetches=CertificateFetchLog(deps),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
+        refused_agents=RefusedAgentMonitor(ring, clock),
     )
 
     tasks.add_subscriptions(
@@ -68,6 +71,7 @@ def build_activity_services(deps: NodeDeps) -> ActivityServices:
         worker_runs.publish_periodically,
         services.fetches.flush_forever,
         services.plain_http.publish_callers_forever,
+        services.refused_agents.publish_forever,
         services.node_status.sample_and_publish_forever,
     )
     tasks.on_leader.add_loops(

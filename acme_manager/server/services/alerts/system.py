@@ -37,6 +37,7 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
+from acme_manager.server.services.activity.refused_agents import RefusedAgentMonitor
 from acme_manager.server.services.backup.backup import LastBackupMonitor
 from acme_manager.server.services.backup.status import BackupStatus
 from acme_manager.server.services.certificates.identity_scan import IdentityReports
@@ -94,6 +95,7 @@ class SystemAlertContext:
     renewability: RenewabilityMonitor
     worker_runs: WorkerRunTracker
     plain_http: PlainHttpMonitor
+    refused_agents: RefusedAgentMonitor
     node_status: NodeStatusExchange
     moved_windows: SharedMapRecords[MovedRenewalWindows]
     identity_reports: IdentityReports

@@ -80,6 +80,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         renewability=deps.renewability,
         worker_runs=core.activity.worker_runs,
         plain_http=core.activity.plain_http,
+        refused_agents=core.activity.refused_agents,
         node_status=core.activity.node_status,
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.collections),

@@ -77,7 +77,7 @@ UNTESTED = {
     "renewal paused": "tests/unit/server/services/renewal/test_pause.py follows the advice",
     "manual renewal": "tests/unit/server/services/imports/test_reminders.py follows the advice",
     **dict.fromkeys(
-        ("expiring token", "host token expired", "host secret superseded"),
+        ("expiring token", "host token expired", "host secret superseded", "refused agents"),
         "tests/unit/server/services/alerts/rules/test_token_expiry.py follows the advice",
     ),
     "host access revoked": "tests/unit/admin_cli/commands/hosts/test_key_replacement_outage.py follows the advice",

@@ -27,6 +27,7 @@ from acme_manager.server.services.alerts.rules.rate_limit_alerts import (
     find_exhausted_rate_limits,
     find_insufficient_rate_limits,
 )
+from acme_manager.server.services.alerts.rules.refused_agents import find_refused_agents
 from acme_manager.server.services.alerts.rules.renewal_loop_alerts import find_renewal_loops
 from acme_manager.server.services.alerts.rules.token_expiry import find_expiring_tokens
 from acme_manager.server.services.alerts.rules.unrestricted_cas import find_unrestricted_cas
@@ -84,6 +85,7 @@ RULES: Sequence[Rule] = (
     Rule("lost names", find_lost_names),
     Rule("lost credentials", find_lost_credentials),
     Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),
+    Rule("refused agents", _skip_if_unseen(find_refused_agents)),
     Rule("renewal loops", find_renewal_loops),
     Rule("bulk operations", find_paused_operations),
     Rule("tokens", find_expiring_tokens, Effect.UNMANAGED_HEALTH),

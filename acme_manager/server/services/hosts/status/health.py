@@ -20,6 +20,8 @@ def build_certificate_outage_reason(outage: HostOutage) -> HealthReason:
     """Return the reason for an outage of a managed certificate on a host."""
     if outage.refusal:
         message = f"The agent on {outage.prediction.host} is refused, so that host gets no renewed certificate."
+        if outage.phase is OutagePhase.UNKNOWN:
+            message += " The host's state is unknown: clients may already get errors."
         return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, outage.refusal.reason.value)
     message = f"The agent on {outage.prediction.host} is offline, or a service on that host serves an old certificate."
     return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "silent")
@@ -50,14 +52,14 @@ def _build_host_reason(outage: HostOutage) -> HealthReason:
 
 def _build_reason(outage: HostOutage, code: ReasonCode, message: str, runbook_key: str) -> HealthReason:
     prediction = outage.prediction
-    has_known_start = outage.phase is not OutagePhase.NOW and prediction.at > 0
+    has_known_start = outage.phase in {OutagePhase.PAST, OutagePhase.FUTURE} and prediction.at > 0
     return HealthReason(
         code=code,
         message=message,
         advice=get_runbook_entry(runbook_key).advice,
         runbook_key=runbook_key,
         outage_at=datetime.fromtimestamp(min(prediction.at, _LATEST_UNIX_TIME), UTC) if has_known_start else None,
-        is_outage=not has_known_start,
+        is_outage=not has_known_start and outage.phase is not OutagePhase.UNKNOWN,
         host=prediction.host,
         alert_key=prediction.obstacle,
     )

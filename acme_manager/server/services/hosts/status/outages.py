@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
-from acme_manager.domain.alerts.forecast import PredictedOutage
+from acme_manager.domain.alerts.forecast import NEVER, PredictedOutage
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.certificates.serials import normalize_serial
@@ -37,6 +37,7 @@ class OutagePhase(enum.IntEnum):
     PAST = 0
     NOW = 1  # the outage has begun at an unknown time, so it is reported with the time of the forecast
     FUTURE = 2
+    UNKNOWN = 3  # the outage may have begun, and its time is only the latest possible start
 
 
 class HostOutage(msgspec.Struct, frozen=True):
@@ -54,6 +55,8 @@ class HostOutage(msgspec.Struct, frozen=True):
 
     def predict_at(self, unix_now: float) -> PredictedOutage:
         """Return the outage for a forecast that is made at `unix_now`."""
+        if self.phase is OutagePhase.UNKNOWN:
+            return replace(self.prediction, at=NEVER)
         return replace(self.prediction, at=unix_now) if self.phase is OutagePhase.NOW else self.prediction
 
 
@@ -141,6 +144,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         phase = OutagePhase.NOW
         if start is not None:
             phase = OutagePhase.PAST if start <= self.now else OutagePhase.FUTURE
+        if phase is OutagePhase.FUTURE and certificate and self.refusal and self.refusal.is_host_state_unknown:
+            phase = OutagePhase.UNKNOWN
         name = self.host.report.host
         prediction = PredictedOutage(
             at=(start or self.now).timestamp(),

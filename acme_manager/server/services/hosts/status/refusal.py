@@ -34,6 +34,11 @@ class Refusal(NamedTuple):
     since: datetime | None = None
 
     @property
+    def is_host_state_unknown(self) -> bool:
+        """Whether the host may have older certificates than it has reported, as after a return to a snapshot."""
+        return self.reason is RefusalReason.SUPERSEDED
+
+    @property
     def advice(self) -> str:
         """The step that readmits the agent."""
         return get_runbook_entry(self.reason).advice

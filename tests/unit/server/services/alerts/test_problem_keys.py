@@ -62,6 +62,7 @@ RELEASED_KEYS = {
     "plain callers",
     "plain http",
     "question …",
+    "refused agents",
     "renewal blocked",
     "renewal loop … …",
     "restart",

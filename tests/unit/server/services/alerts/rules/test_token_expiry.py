@@ -57,6 +57,14 @@ class Site:
         await self.harness.services.activity.fetches.flush()
         return await response.get_data(as_text=True)
 
+    async def call_as_agent(self, bearer: str, forwarded_for: str = "10.0.0.1") -> None:
+        headers = {
+            "Authorization": f"Bearer {bearer}",
+            "User-Agent": "acme-manager-client/0.4.0",
+            "X-Forwarded-For": forwarded_for,
+        }
+        await self.server.http.get("/api/v1/certificate/metadata", headers=headers)
+
     async def report(self, bearer: str, domain: str = "", host: str = "gate") -> int:
         """Report a certificate, or else only a fresh CRL."""
         now = self.clock.at
@@ -363,3 +371,74 @@ async def test_cleanup_keeps_a_token_after_a_restart_and_while_its_dependents_ar
         assert len(restarted.tokens.list_tokens()) == 2
         await cleaner.report_and_remove_expired()
         assert list(restarted.tokens.list_tokens()) == [used]
+
+
+async def test_superseded_secret_predicts_no_date_until_the_reported_certificate_has_expired():
+    async with open_site() as site:
+        site.harness.state.publish_certificate(issued(SHOP, age=0))
+        token, bearer = await site.create_token("")
+        await site.report(bearer, SHOP)
+        await site.go_to_day(1)
+        await site.harness.tokens.rotate_secret(token.id)
+        site.disconnect()
+        (alert,) = (await site.list_alerts()).values()
+        assert "state is unknown" in alert.detail
+        assert alert.by is None
+        assert "clients may already get errors" in json.dumps(await site.read("health"))
+        expiry_date = f"{NOW + 90 * DAY:%Y-%m-%d}"
+        assert expiry_date not in json.dumps([await site.read(path) for path in ("health", "forecast", "alerts")])
+        await site.go_to_day(91)
+        problems = (await site.harness.services.alerts.collector.list_all_problems()).problems
+        assert [problem.outage_at for problem in problems if problem.code == alert.runbook_key] == [NOW + 90 * DAY]
+
+
+async def test_agents_with_unknown_tokens_share_one_warning_with_ten_addresses():
+    async with open_site() as site:
+        token, bearer = await site.create_token()
+        await site.harness.tokens.revoke_token(token.id)
+        for day in (0, 0.001, 0.1):
+            assert await site.list_alerts() == {}
+            await site.go_to_day(day)
+            await site.call_as_agent(bearer, "visit evil.example")
+            await site.go_to_day(day + 0.0001)
+            for number in range(12):
+                await site.call_as_agent(bearer, f"10.0.0.{number}")
+        (alert,) = (await site.list_alerts()).values()
+        assert alert.detail.count("10.0.0.") == 9
+        assert "further addresses" in alert.detail
+        assert "evil" not in alert.detail
+        _, team_bearer = await site.create_token()
+        response = await site.server.http.get("/api/v1/alerts", headers={"Authorization": f"Bearer {team_bearer}"})
+        assert await response.get_json() == []
+
+
+async def test_replaced_secret_warns_without_changing_the_host_until_the_host_has_its_own_alert():
+    async with open_site() as site:
+        token, bearer = await site.create_token()
+        await site.report(bearer)
+        await site.go_to_day(0.01)
+        await site.harness.tokens.rotate_secret(token.id)
+        hosts = await site.read("hosts")
+        for day in (0.01, 0.02):
+            await site.go_to_day(day)
+            await site.call_as_agent(bearer)
+        assert "the token of gate" in (await site.list_alerts())["refused agents"].detail
+        assert await site.read("hosts") == hosts
+        site.disconnect()
+        assert [alert.runbook_key for alert in (await site.list_alerts()).values()] == ["host secret superseded"]
+
+
+async def test_only_a_new_token_from_the_same_address_ends_the_warning():
+    async with open_site() as site:
+        _, neighbor_bearer = await site.create_token()
+        for call in (site.call, site.call_as_agent):
+            assert await site.list_alerts() == {}, "other programs don't count"
+            for _ in range(2):
+                site.clock.at += timedelta(hours=1)
+                await call("unknown")
+        _, new_bearer = await site.create_token()
+        await site.call_as_agent(neighbor_bearer)
+        await site.call_as_agent(new_bearer, "10.0.0.2")
+        assert list(await site.list_alerts()) == ["refused agents"]
+        await site.call_as_agent(new_bearer)
+        assert await site.list_alerts() == {}
