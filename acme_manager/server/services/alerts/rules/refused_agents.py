@@ -19,13 +19,13 @@ _MAX_LISTED_ADDRESSES = 10
 async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
     """Return one warning for all refused agents, except for the agents whose hosts have an alert of their own."""
     agents = state.sources.context.refused_agents.list_agents()
-    if not agents:
-        return ()
     token_ids = {agent.token_id for agent in agents}
     hosts_by_token = defaultdict[str, list[str]](list)
     alerted_token_ids = set[str]()
-    async for host in CooperativeIterator(tuple(state.sources.reports.all_reports().values())):
-        for token_id in token_ids.intersection(host.current_senders):
+    for token_id in token_ids:
+        async for host in CooperativeIterator(state.sources.reports.list_reports_sent_with_token(token_id)):
+            if token_id in host.former_senders:
+                continue
             hosts_by_token[token_id].append(host.report.host)
             if find_refusal(host, state.cluster_state.tokens, state.now):
                 alerted_token_ids.add(token_id)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, Unavailable
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import ClusterPort
-from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
@@ -85,6 +85,26 @@ class DisconnectDetector:
             with suppress(AcmeManagerError):  # the periodic run retries, and raises an alert
                 await self.reports.collection.flush()
         return missed_checks
+
+    async def mark_superseded_secrets_forever(self) -> None:
+        """As the leader, mark a host without waiting for the next check, because its predicted dates may be wrong."""
+        token_ids = set[str]()
+        wakeup = WakeupEvent()
+
+        def on_usage_change(key: str) -> None:
+            if self.fetches.was_superseded_secret_sent(key, after=0):
+                token_ids.add(key)
+                wakeup.notify()
+
+        with self.fetches.watch_downloads(on_usage_change):
+            while True:
+                await wakeup.wait()
+                while token_ids:
+                    hosts = self.reports.list_reports_sent_with_token(token_ids.pop())
+                    with suppress(InvalidRequest, Unavailable):  # the periodic check tries again
+                        for updated in filter(None, map(self._mark_refusal, hosts[:_MAX_UPDATES_PER_CHECK])):
+                            self.reports.publish_report(updated)
+                    await trio.lowlevel.checkpoint()
 
     def _mark_refusal(self, host: HostReport) -> HostReport | None:
         """Return the report with a further mark for a refusal; None if no mark is missing."""

@@ -53,5 +53,5 @@ def build_agent_streams(
         clock=deps.clock,
         fetches=activity.fetches,
     )
-    deps.tasks.on_leader.add_loops(detector.check_forever)
+    deps.tasks.on_leader.add_loops(detector.check_forever, detector.mark_superseded_secrets_forever)
     return streams

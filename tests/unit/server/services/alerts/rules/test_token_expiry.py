@@ -89,10 +89,10 @@ class Site:
     async def find_alert(self, token: Token) -> Alert | None:
         return (await self.list_alerts()).get(f"token {token.id}")
 
-    async def check_hosts(self) -> None:
+    def build_detector(self) -> DisconnectDetector:
         ring = self.harness.cluster
         reports = self.harness.services.hosts.reports
-        detector = DisconnectDetector(
+        return DisconnectDetector(
             ring=ring,
             presence=HostPresence(ring, reports),
             reports=reports,
@@ -101,8 +101,10 @@ class Site:
             clock=self.clock,
             fetches=self.harness.services.activity.fetches,
         )
+
+    async def check_hosts(self) -> None:
         with trio.move_on_after(45):
-            await detector.check_forever()
+            await self.build_detector().check_forever()
 
     def disconnect(self) -> None:
         reports = self.harness.services.hosts.reports
@@ -390,6 +392,21 @@ async def test_superseded_secret_predicts_no_date_until_the_reported_certificate
         await site.go_to_day(91)
         problems = (await site.harness.services.alerts.collector.list_all_problems()).problems
         assert [problem.outage_at for problem in problems if problem.code == alert.runbook_key] == [NOW + 90 * DAY]
+
+
+async def test_superseded_secret_refuses_an_absent_host_without_waiting_for_the_next_check():
+    async with open_site() as site, trio.open_nursery() as nursery:
+        nursery.start_soon(site.build_detector().mark_superseded_secrets_forever)
+        _, old_bearer = await site.create_token(renewable_for="2y")
+        await site.go_to_day(50)
+        _, bearer = await site.harness.tokens.renew_token(old_bearer)
+        await site.report(bearer)
+        await site.go_to_day(100)
+        for expected in (False, True):
+            await trio.testing.wait_all_tasks_blocked()
+            assert [host["refused"] for host in await site.read("hosts")] == [expected]
+            await site.call(old_bearer)
+        nursery.cancel_scope.cancel()
 
 
 async def test_agents_with_unknown_tokens_share_one_warning_with_ten_addresses():
