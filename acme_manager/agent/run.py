@@ -69,6 +69,8 @@ from acme_manager.agent.planning.model import (
     StepAction,
 )
 from acme_manager.agent.planning.planner import plan_steps
+from acme_manager.agent.relay.publishing import update_relay_settings
+from acme_manager.agent.relay.settings import SETTINGS_FILE
 from acme_manager.agent.resources import ReusableResource
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
@@ -489,6 +491,17 @@ class AgentRunner:
         topic = Topic.RENEWAL_WITHOUT_FOLDER if folder is None else Topic.RENEWAL_NOT_SAVED
         return [build_general_step(topic, token_error)] if token_error else []
 
+    def _update_relay(self, common: CommonSection) -> list[ManualStep]:
+        """Give an enabled relay the current addresses and trust of the servers, and return the problems. Blocks."""
+        if not SETTINGS_FILE.parent.is_dir():
+            return []
+        try:
+            update_relay_settings(SETTINGS_FILE, self.flags, self.load_server_credentials(common).urls, self.environ)
+        except (OSError, ValueError, ConfigInvalid) as error:
+            message = f"{Topic.RELAY_NOT_UPDATED}: {error}. Check that the agent can write to {SETTINGS_FILE.parent}"
+            return [build_general_step(Topic.RELAY_NOT_UPDATED, message)]
+        return []
+
     async def record_service_stopped(self) -> None:
         """Record that no run is due until the service is started again. Raises ConfigInvalid and OSError."""
         loaded = await trio.to_thread.run_sync(self.load_config)
@@ -599,6 +612,7 @@ class AgentRunner:
             await record_config_changes(prepared, self.flags)
         problems += [build_general_step(Topic.STATE_NOT_WRITTEN, error) for error in write_errors]
         problems += await self._renew_and_save_credentials(prepared.context)
+        problems += await trio.to_thread.run_sync(self._update_relay, prepared.context.common)
         return problems
 
     async def _merge_received_certificates(self, prepared: PreparedRun, executor: PlanExecutor) -> PreparedRun:

@@ -86,7 +86,12 @@ SERVER, AGENT = PROGRAMS = (
         commands={"acme-manager-client": "acme_manager.common.cli.start:client"},
         lock="agent.lock",
         unit="acme-manager-client",
-        units=("acme-manager-client.service",),
+        units=(
+            "acme-manager-client.service",
+            "acme-manager-client-relay.service",
+            "acme-manager-client-relay.socket",
+            "acme-manager-client-relay-public.socket",
+        ),
         shared=("examples/example-client.yml", "locks/destinations.lock"),
         manual=("docs",),
         next="To set up this host: run the install command from the Hosts page, or see `man acme-manager-client`",

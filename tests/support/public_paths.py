@@ -25,6 +25,9 @@ CONFIG_FILES = (
     "kubernetes/agent.yaml",
     "systemd/acme-manager.service",
     "systemd/acme-manager-client.service",
+    "systemd/acme-manager-client-relay.service",
+    "systemd/acme-manager-client-relay.socket",
+    "systemd/acme-manager-client-relay-public.socket",
     "systemd/acme-manager-backup.service",
     "systemd/acme-manager-backup.timer",
 )

@@ -203,6 +203,13 @@ AGENT = CliCommand(
             manual_page="deployment/agent.md",
         ),
         _SERVICE_COMMAND,
+        CliCommand(
+            name="relay",
+            summary="Pass HTTP-01 challenges to the server. systemd runs this command.",
+            details="The install command enables the relay's socket if a name on this host needs the relay.",
+            examples=("",),
+            manual_page="certificates/http-01.md",
+        ),
         HELP_COMMAND,
         VERSION_COMMAND,
     ),

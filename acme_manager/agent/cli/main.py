@@ -52,6 +52,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from acme_manager.agent.cli import service_main  # imported lazily, like setup
 
         return service_main.main(invocation)
+    if command == "relay":
+        from acme_manager.agent.relay import main as relay_main  # the agent's own process never relays
+
+        if invocation.words:
+            exit_with_usage_error(f"{PROGRAM} relay: the command takes no flags, because it uses the agent's settings")
+        return relay_main.main()
     names, words = split_arguments_and_flags(AgentFlags, invocation.words)
     flags = parse_flags_or_exit(AgentFlags, PROGRAM, words)
     if flags.version or command == "version":

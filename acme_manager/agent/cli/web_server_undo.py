@@ -15,6 +15,7 @@ from acme_manager.agent.setup.agent_files import (
     compute_web_server_undo_edits,
 )
 from acme_manager.agent.setup.inventory.renewals import describe_planned_resumption, resume_renewals
+from acme_manager.agent.setup.challenges.routes import restore_routes
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, read_configured_leaves
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -106,7 +107,8 @@ def plan_web_server_undo(setups: Sequence[UndoableHostSetup], places: AgentInsta
     for name, server in WEB_SERVERS.items():
         server_setups = [setup for setup in setups if setup.metadata.web_server == name]
         if server_setups and server.is_installed:
-            changes[name] = _predict_undo(server, compute_web_server_undo_edits(server_setups))
+            edits = restore_routes(server, compute_web_server_undo_edits(server_setups))
+            changes[name] = _predict_undo(server, edits)
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
     trust = _read_trust_store(places)
     rejections = sorted(set(_list_rejections(outcomes, trust)))

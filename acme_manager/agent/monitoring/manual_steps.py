@@ -22,6 +22,7 @@ class Topic(enum.StrEnum):
     CONFIGURATION_WARNING = "configuration warning about {}"
     DELETIONS_POSTPONED = "{} deletion(s) postponed until the steps for all other certificates have succeeded"
     PRE_COMMAND_FAILED = "nothing was changed on the server, because pre_cmd_run failed"
+    RELAY_NOT_UPDATED = "the settings of the HTTP-01 relay can't be updated"
     RENEWAL_NOT_SAVED = "the renewed API token will be lost when the agent stops, because it can't be saved"
     RENEWAL_WITHOUT_FOLDER = "the renewed API token will be lost when the agent stops"
     RUN_FAILED = "run failed"

@@ -15,14 +15,13 @@ import json
 import os
 import re
 import ssl
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
 import attrs
 import structlog
-from cryptography import x509
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -33,19 +32,18 @@ from acme_manager.agent.files.layout import NODES_FILE_NAME, TOKENS_FILE_NAME
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
-from acme_manager.agent.server.errors import PIN_MISMATCH_VERIFY_CODE, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.pinning import build_pinned_tls_context, parse_pinned_keys
 from acme_manager.common.config import readers
 from acme_manager.common.errors import ConfigInvalid, ValidationError, make_setting_error
 from acme_manager.common.net.proxy_config import ProxyUnusable, select_proxy_for_url
 from acme_manager.common.net.tls import (
     create_client_tls_context,
-    create_unverified_tls_context,
     get_trust_store_fingerprint,
 )
 from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.common.portable.server_url import API_PATH, normalize_server_url
 from acme_manager.common.util.files import read_single_value_file
-from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 
@@ -260,41 +258,6 @@ def _build_verifying_tls_context(flags: AgentFlags) -> ssl.SSLContext:
     except UnusableTlsFile as error:
         raise make_setting_error("-client.tls-ca-file", str(error)) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    return context
-
-
-_PIN_SEPARATOR = re.compile(r"[\s,;]+")
-_BASE64_SHA256 = re.compile(r"[A-Za-z0-9+/]{43}=")
-
-
-def parse_pinned_keys(text: str) -> Collection[str]:
-    """Read one key or several, separated as in curl or by commas. Raises ValueError."""
-    digests = [pin.removeprefix(PIN_PREFIX) for pin in _PIN_SEPARATOR.split(text.strip().strip("\"'")) if pin]
-    if not digests or not all(map(_BASE64_SHA256.fullmatch, digests)):
-        raise ValueError(
-            f"must be {PIN_PREFIX} followed by a SHA-256 hash in base64, as printed by `acme-manager-server init`"
-        )
-    return frozenset(PIN_PREFIX + digest for digest in digests)
-
-
-def build_pinned_tls_context(pins: Collection[str]) -> ssl.SSLContext:
-    """Return a context that accepts only servers with one of these keys. Nothing is sent to any other."""
-
-    class PinVerifyingSslObject(ssl.SSLObject):
-        def do_handshake(self) -> None:
-            super().do_handshake()
-            certificate_der = self.getpeercert(binary_form=True)
-            assert certificate_der is not None, "a server shows a certificate in every handshake"
-            key = compute_public_key_pin(encode_public_key_info(x509.load_der_x509_certificate(certificate_der)))
-            if key not in pins:
-                error = ssl.SSLCertVerificationError("the server's public key does not match the pinned key")
-                error.verify_code = PIN_MISMATCH_VERIFY_CODE
-                error.verify_message = f"the server's key is {key}, which is not the pinned key"
-                raise error
-
-    context = create_unverified_tls_context()
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.sslobject_class = PinVerifyingSslObject
     return context
 
 

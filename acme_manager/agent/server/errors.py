@@ -12,6 +12,7 @@ import httpx
 from acme_manager.agent.server.connection import (
     ServerConnectionSettings,
 )
+from acme_manager.agent.server.pinning import PIN_MISMATCH_VERIFY_CODE
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.net.errors import (
     CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
@@ -24,7 +25,6 @@ from acme_manager.common.net.proxy_transport import PROXY_HINT_EXTENSION
 from acme_manager.common.util.systemd import format_flag_change_hint
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 
-PIN_MISMATCH_VERIFY_CODE = -1  # `verify_code` of the error raised when the pinned key does not match
 API_PREFIX = "/api/v1"
 _CHECK_URL_ADVICE = "check that -client.manager-url is the URL of the server's API"
 

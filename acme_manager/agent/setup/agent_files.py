@@ -20,6 +20,7 @@ import yaml
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
+from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.service_permissions import ServicePermissions
 from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
@@ -377,7 +378,7 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
         certificate files.
         """
         before, after = self.read_saved_copies(path)
-        reverted_text = revert_text_change(before or "", after or "", text)
+        reverted_text = revert_text_change(strip_routes(before or ""), strip_routes(after or ""), text)
         if reverted_text is not None:
             return reverted_text
         if any(certificate_file in text for certificate_file in self.metadata.uses):
@@ -448,16 +449,19 @@ def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
 
 
 def compute_web_server_undo_edits(setups: Sequence[UndoableHostSetup]) -> Sequence[ConfigFileEdit]:
-    """Return the edits that revert these setups, most recent first, in the web server's files. Raises Conflict."""
+    """Return the edits that revert these setups, most recent first, in the web server's files. Raises Conflict.
+
+    The edited files also lose their challenge routes, which may have changed since. `restore_routes` adds them again.
+    """
     edits = []
     for file in dict.fromkeys(file for setup in setups for file in setup.metadata.edited):
         path = Path(file)
         current_text = read_text_losslessly(path) if path.exists() else ""
-        text = current_text
+        text = strip_routes(current_text)
         for setup in setups:
             if file in setup.metadata.edited:
                 text = setup.revert_web_server_file(path, text)
-        if text != current_text:
+        if text != strip_routes(current_text):
             edits.append(ConfigFileEdit(path=path, before=current_text, after=text))
     return edits
 

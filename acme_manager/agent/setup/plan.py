@@ -147,7 +147,7 @@ def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) 
 def _plan_web_server_change(server: WebServerDriver, new: NewCertificate) -> WebServerConfigChange:
     """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
     server.require_safe_to_run(())
-    _require_main_file_in_use(server)
+    require_main_file_in_use(server)
     try:
         change = server.plan_change(new)
         require_ports_available(server, change.outcomes)
@@ -168,7 +168,7 @@ def _leave_out_all_names(new: NewCertificate, reason: AcmeManagerError) -> WebSe
     return WebServerConfigChange(edits=(), left_out=dict.fromkeys(new.names, str(reason)))
 
 
-def _require_main_file_in_use(server: WebServerDriver) -> None:
+def require_main_file_in_use(server: WebServerDriver) -> None:
     """Raise WebConfigUnreadable if the web server runs, but no instance reads the files that would be edited."""
     instances = list_running_config_files(server.process_names)
     main_file = server.locate_main_file()

@@ -51,9 +51,13 @@ def _is_nginx_dead_end(server: Directive) -> bool:
     """Return True if a `server` block rejects every request, as with `return 444`."""
     if "on" in list_arguments(server.children, "ssl_reject_handshake"):
         return True
-    has_one_location = sum(directive.name == "location" for directive in server.children) == 1
+    has_one_location = sum(map(_is_public_location, server.children)) == 1
     directives = _list_root_directives(server) if has_one_location else server.children
     return any(status.startswith("4") for status in list_arguments(directives, "return")[:1])
+
+
+def _is_public_location(directive: Directive) -> bool:
+    return directive.name == "location" and all(child.name != "internal" for child in directive.children)
 
 
 def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:

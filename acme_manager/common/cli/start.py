@@ -21,6 +21,8 @@ def server() -> int:
 
 def client() -> int:
     """Run `acme-manager-client`."""
+    if sys.argv[1:] == ["relay"]:  # a CA is waiting, so the rest of the agent is not imported
+        return _import_and_run_program("client", "acme_manager.agent.relay.main")
     return _import_and_run_program("client", "acme_manager.agent.cli.main")
 
 

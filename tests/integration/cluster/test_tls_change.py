@@ -15,7 +15,7 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.agent.server.credentials import build_pinned_tls_context
+from acme_manager.agent.server.pinning import build_pinned_tls_context
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.site import eventually
 from tests.support.cluster import Cluster, members_told_by, open_cluster

@@ -102,4 +102,8 @@ def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tm
         "systemctl try-restart acme-manager-client.service",
     ]
     assert "systemctl preset acme-manager-client.service" in run(of_rpm("post"), program, tmp_path, "1")
-    assert "systemctl disable --now acme-manager-client.service" in run(of_rpm("preun"), program, tmp_path, "0")
+    assert not any("relay" in call for call in run(of_rpm("post"), program, tmp_path, "1"))
+    removal = run(of_rpm("preun"), program, tmp_path, "0")
+    for suffix in (".service", "-relay.socket", "-relay-public.socket"):
+        assert f"systemctl disable --now acme-manager-client{suffix}" in removal
+    assert "systemctl stop acme-manager-client-relay.service" in removal

@@ -88,8 +88,8 @@ class WebServerTransaction:
     def _apply(self) -> None:
         for edit in self.change.edits:
             _write_or_remove_file(edit.path, edit.after)
-        if self.change.module:
-            run_host_command(["a2enmod", "-q", self.change.module])
+        if self.change.modules:
+            run_host_command(["a2enmod", "-q", *self.change.modules])
         if self.unused_modules and not has_apache_tls_site():
             disable_apache_modules(self.unused_modules)
         self._load_files(RELOAD_IF_RUNNING)

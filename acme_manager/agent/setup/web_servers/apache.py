@@ -65,7 +65,7 @@ def _locate_main_file(files: ConfigFiles) -> Path:
     return next(filter(files.exists, candidates), candidates[0])
 
 
-def _read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
+def read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
     """Return the directives that are in effect once TLS is enabled, and the server root."""
     folder = _get_config_folder()
     main_file = _locate_main_file(files)
@@ -77,7 +77,7 @@ def _read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
 
 
 def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
-    directives, server_root = _read_configuration(files)
+    directives, server_root = read_configuration(files)
     yield from _SYSCONFIG_FILES
     yield from files.list_folder(_get_config_folder() / "mods-available")  # a2enmod adds some of these files
     for directive in directives:
@@ -86,7 +86,10 @@ def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
     yield from (server_root / file for file in list_arguments(directives, "loadfile"))
 
 
-def _list_sites(files: ConfigFiles, directives: Sequence[Directive], server_root: Path) -> Sequence[EditableSite]:
+def list_editable_sites(
+    files: ConfigFiles, directives: Sequence[Directive], server_root: Path
+) -> Sequence[EditableSite]:
+    """Return the virtual hosts among the directives of a whole configuration."""
     tls_sites = {id(site.block): site for site in list_tls_sites(directives, server_root)}
     sites = []
     for block in directives:
@@ -121,7 +124,7 @@ def _list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
     return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
 
 
-def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
+def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     """Match as Apache does: the first virtual host wins, even if only a wildcard alias matches."""
     positions = {
         name: position
@@ -143,23 +146,29 @@ def _is_pattern(name: str) -> bool:
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
-    return build_site_listeners(_list_sites(files, *_read_configuration(files)), new, _index_sites)
+    return build_site_listeners(list_editable_sites(files, *read_configuration(files)), new, index_sites)
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
-    directives, server_root = _read_configuration(files)
-    sites = _list_sites(files, directives, server_root)
-    edits, change = NamePlanner(sites, new, _index_sites).plan()
+    directives, server_root = read_configuration(files)
+    sites = list_editable_sites(files, directives, server_root)
+    edits, change = NamePlanner(sites, new, index_sites).plan()
     editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
     for edit in edits:
         for path, replacement in editor.list_replacements(edit):
             replacements[path].append(replacement)
+    lacks_module = (edits or change.previous) and list_missing_modules(["ssl"])
+    modules = [_get_ssl_module_to_enable()] if lacks_module else []
+    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), modules=modules)
+
+
+def list_missing_modules(names: Sequence[str]) -> Sequence[str]:
+    """Return the modules among these that Apache does not load. Raises HostCommandFailed."""
     # Red Hat's apachectl only starts and stops Apache.
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
-    lacks_module = (edits or change.previous) and "ssl_module" not in run_host_command([program, "-M"])
-    module = _get_ssl_module_to_enable() if lacks_module else ""
-    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), module=module)
+    loaded = run_host_command([program, "-M"]).split()
+    return [name for name in names if f"{name}_module" not in loaded]
 
 
 class _VirtualHostEditor(msgspec.Struct, frozen=True):

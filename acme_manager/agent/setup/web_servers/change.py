@@ -111,12 +111,12 @@ class PlannedConfigFiles(ConfigFiles):
 class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     """The edits that make a web server use a certificate, and the `host:port` at which it then serves it.
 
-    `module` is an Apache module to enable. `previous` lists the certificates that the changed sites had.
+    `modules` are Apache modules to enable. `previous` lists the certificates that the changed sites had.
     """
 
     edits: Sequence[ConfigFileEdit]
     check: str = ""
-    module: str = ""
+    modules: Sequence[str] = ()
     previous: Sequence[SiteCertificate] = ()
     outcomes: Sequence[NameOutcome] = ()
     left_out: Mapping[str, str] = {}  # why the user has to configure a name, by name

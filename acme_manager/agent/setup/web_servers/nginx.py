@@ -122,7 +122,7 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
     return sites
 
 
-def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
+def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     """Match as nginx does: the exact name, the longest `*.suffix`, the longest `prefix.*`, then regular expressions."""
     by_name = {name: site for site in reversed(sites) for name in site.names}
     expressions = [(name, site) for site in sites for name in site.names if name.startswith("~")]
@@ -144,10 +144,14 @@ def _matches_expression(expression: str, name: str) -> bool:
         raise WebServerRefused(f"the effect of the change on `server_name {expression}` can't be predicted") from None
 
 
-def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
+def read_editable_sites(files: ConfigFiles) -> Sequence[EditableSite]:
+    """Return all `server` blocks. Raises WebConfigUnreadable."""
     _, main_file = _locate_configuration()
-    sites = _list_sites(files, read_nginx_http_context(files, main_file), main_file.parent)
-    return build_site_listeners(sites, new, _index_sites)
+    return _list_sites(files, read_nginx_http_context(files, main_file), main_file.parent)
+
+
+def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
+    return build_site_listeners(read_editable_sites(files), new, index_sites)
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
@@ -155,7 +159,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     http = read_nginx_http_context(files, main_file)
     inherited_pairs = _list_file_pairs(http)
     sites = _list_sites(files, http, main_file.parent)
-    edits, change = NamePlanner(sites, new, _index_sites).plan()
+    edits, change = NamePlanner(sites, new, index_sites).plan()
     texts = {}
     for edit in edits:
         block = edit.site.block

@@ -15,6 +15,7 @@ from quart_trio.wrappers import TrioRequest
 from werkzeug.local import LocalProxy
 
 from acme_manager.common.errors import ApprovalPending, NodeBusy, NotAuthenticated, StorageUnavailable, Unavailable
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
@@ -33,7 +34,6 @@ from acme_manager.server.services.wiring import Services
 
 BEARER_CHALLENGE = 'Bearer realm="acme-manager"'
 API_KEY_CHALLENGE = 'ApiKey realm="acme-manager", header="X-API-Key"'
-ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
 # Fetching a CRL over TLS would need a CRL first (RFC 5280 section 8).
 PATHS_WITHOUT_TLS = (
     ACME_CHALLENGE_PATH,

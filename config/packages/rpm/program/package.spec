@@ -13,6 +13,11 @@ Suggests: acme-manager-openbao
 /usr/lib/@PACKAGE@/set-up "$([ "$1" != 1 ] || echo new)"
 [ "$1" != 1 ] || systemctl preset @UNIT@.service >/dev/null 2>&1 || :
 %if "@PACKAGE@" == "acme-manager-client"
+for socket in @UNIT@-relay.socket @UNIT@-relay-public.socket; do
+    if [ "$1" = 1 ] && [ -e /var/lib/@UNIT@-relay/$socket.enabled ]; then # in use before the package was removed
+        systemctl enable --now $socket >/dev/null 2>&1 || :
+    fi
+done
 if [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
     semodule --priority=200 --install=/usr/share/@PACKAGE@/@PACKAGE@.cil || :
     restorecon -R /var/lib/@PACKAGE@ 2>/dev/null || :
@@ -22,6 +27,7 @@ fi
 %posttrans
 /usr/lib/@PACKAGE@/compile
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
+[ ! -d /var/lib/@UNIT@-relay ] || systemctl try-restart @UNIT@-relay.service 2>/dev/null || :
 
 # Once after all packages, as another one may bring a library.
 %transfiletriggerin -- /usr/lib/@PACKAGE@/lib/python3/site-packages
@@ -35,9 +41,10 @@ fi
 
 %preun
 if [ "$1" = 0 ]; then
-    for unit in @UNIT@.service @UNIT@-backup.timer; do
+    for unit in @UNIT@.service @UNIT@-backup.timer @UNIT@-relay.socket @UNIT@-relay-public.socket; do
         systemctl disable --now "$unit" >/dev/null 2>&1 || :
     done
+    systemctl stop @UNIT@-relay.service 2>/dev/null || :
     find /usr/lib/@PACKAGE@ -name __pycache__ -prune -exec rm -rf {} +
 fi
 

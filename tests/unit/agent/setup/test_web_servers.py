@@ -216,7 +216,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
     write_certificate(Path(others[0]), "RSA", ["placeholder"])
     first = plan(apache, ["www.example.com"], files)
-    assert (first.check, first.module) == ("127.0.0.1:443", "")
+    assert (first.check, first.modules) == ("127.0.0.1:443", [])
     applied(first)
     assert site.read_text().startswith(before)
     assert f"<VirtualHost *:443>\n\tServerName www.example.com\n\tSSLCertificateFile {files[0]}\n" in site.read_text()

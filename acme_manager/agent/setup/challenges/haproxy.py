@@ -1,0 +1,106 @@
+"""The challenge route for HAProxy.
+
+`http-request allow` skips a frontend's other `http-request` rules, such as redirects and authentication, and the first
+`use_backend` wins. Both rules have the same condition, so a request that skips the rules can only reach the relay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from acme_manager.agent.setup.challenges.model import (
+    CHALLENGE_PATTERN,
+    Route,
+    RoutePlacement,
+    format_host_pattern,
+    format_route_comments,
+)
+from acme_manager.agent.setup.web_servers import haproxy
+from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.haproxy import (
+    list_enabled_sections,
+    list_http_binds,
+    parse_bind_addresses,
+    parse_haproxy_config,
+)
+from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, list_arguments
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+
+INSTRUCTION = (
+    "Add each rule to the frontends for ports 80 and 443, before the other rules of its kind. Add the backend at the "
+    "end of the file"
+)
+_NAME = "acme-manager-challenge"  # of the ACL and of the backend
+_CONDITION = f"if {{ path_beg {ACME_CHALLENGE_PATH} }} {_NAME}"
+_BACKEND_RULE = f"use_backend {_NAME} {_CONDITION}"
+_INDENTATION = "    "
+
+
+def format_route(route: Route) -> Sequence[str]:
+    """Return the rules for a frontend, followed by the backend."""
+    rules = [*_format_request_rules(route), _BACKEND_RULE]
+    return [*(_INDENTATION + rule for rule in rules), *_format_backend(route)]
+
+
+def _format_request_rules(route: Route) -> Sequence[str]:
+    # A rule for the Host header would make deployment verification expect a site for each name.
+    acls = (f"acl {_NAME} base_reg -i '{format_host_pattern(name)}{CHALLENGE_PATTERN}'" for name in route.names)
+    return [*acls, f"http-request allow {_CONDITION}"]
+
+
+def _format_backend(route: Route) -> Sequence[str]:
+    server = f"server responder {route.upstream} no-check no-ssl no-send-proxy no-send-proxy-v2"  # no `default-server`
+    return [f"backend {_NAME}", f"{_INDENTATION}mode http", _INDENTATION + server]
+
+
+def place_route(files: ConfigFiles, route: Route) -> RoutePlacement:
+    """Return where the route goes. Raises WebServerRefused and WebConfigUnreadable."""
+    path = haproxy.CONFIG
+    text = files.read_text(path)
+    frontends = list(_list_web_frontends(parse_haproxy_config(text, path)))
+    obstacle = explain_generated_file(path, text)
+    if obstacle:
+        raise WebServerRefused(obstacle)
+    if not any(map(list_http_binds, frontends)):
+        raise WebServerRefused(f"{path} has no frontend with `mode http` on port 80")
+    placement = RoutePlacement()
+    for name, folder in route.webroots:
+        placement.warnings.append(f"With the route, another ACME client can no longer validate {name} in {folder}.")
+    for frontend in frontends:
+        # HAProxy warns about rules that are not in the order of their evaluation.
+        offset = _find_rule_offset(frontend, {"http-request", "redirect", "use_backend", "use-server"})
+        placement.insert(path, text, offset, _format_request_rules(route), _INDENTATION)
+        offset = _find_rule_offset(frontend, {"use_backend", "use-server"})
+        placement.insert(path, text, offset, [_BACKEND_RULE], _INDENTATION)
+    placement.insert(path, text, len(text), [*format_route_comments(route), *_format_backend(route)])
+    return placement
+
+
+def _list_web_frontends(sections: Sequence[Directive]) -> Iterator[Directive]:
+    """Yield the frontends on ports 80 and 443 that have `mode http`, directly or through their `defaults`."""
+    default_modes: dict[str, str] = {}  # by name; the empty name stands for the latest `defaults`
+    for section in list_enabled_sections(sections):
+        inherited = "" if section.name == "defaults" else default_modes.get("", "")
+        if "from" in section.words[1:-1]:
+            inherited = default_modes.get(section.words[-1], "")
+        mode = [inherited, *list_arguments(section.children, "mode")][-1]
+        binds = (line for line in section.children if line.name == "bind")
+        ports = {address.port for bind in binds for address in parse_bind_addresses(bind)}
+        if section.name == "defaults":
+            default_modes.update(dict.fromkeys(["", *section.words[1:2]], mode))
+        elif section.name in {"frontend", "listen"} and mode == "http" and ports & {HTTP_PORT, HTTPS_PORT}:
+            yield section
+
+
+def _find_rule_offset(frontend: Directive, later_rules: Collection[str]) -> int:
+    """Return the end of the last line that precedes all `later_rules`, and is outside any `.if` block."""
+    offset = frontend.body_start
+    depth = 0
+    for line in frontend.children:
+        depth += {".if": 1, ".endif": -1}.get(line.name, 0)
+        if line.name in later_rules or depth < 0:
+            break
+        if not depth:
+            offset = line.end
+    return offset

@@ -1,0 +1,111 @@
+"""Enables and disables the relay's systemd sockets."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from enum import Enum
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.relay.publishing import derive_relay_settings, write_relay_settings
+from acme_manager.agent.relay.settings import SETTINGS_FILE
+from acme_manager.agent.server.credentials import add_saved_node_urls
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
+from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.setup.transaction.addresses import is_address_in_use
+from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, HTTP_PORT
+from acme_manager.common.errors import Conflict
+from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
+from acme_manager.common.portable.server_url import API_PATH
+
+RELAY_SERVICE = "acme-manager-client-relay"
+
+
+class RelaySocket(Enum):
+    """The socket units that start the relay."""
+
+    LOOPBACK = f"{RELAY_SERVICE}.socket"  # behind a web server
+    PUBLIC = f"{RELAY_SERVICE}-public.socket"  # on port 80
+
+
+_ADDRESSES = {
+    RelaySocket.LOOPBACK: [RELAY_ADDRESS],
+    RelaySocket.PUBLIC: [(ANY_IPV4_ADDRESS, HTTP_PORT), (ANY_IPV6_ADDRESS, HTTP_PORT)],
+}
+
+
+def is_relay_enabled(places: AgentInstallation, socket: RelaySocket) -> bool:
+    """Return True if a setup has enabled this socket."""
+    return _get_condition_file(places, socket).exists()
+
+
+def explain_unavailable_relay(places: AgentInstallation, socket: RelaySocket) -> str:
+    """Return why the relay can't listen on a socket; empty if the relay can. Raises HostCommandFailed."""
+    if not places.has_systemd_service:
+        return "the HTTP-01 relay needs systemd, and the agent's systemd units"
+    for unit in (socket.value, f"{RELAY_SERVICE}.service"):
+        if not _is_loaded(unit):
+            return f"the systemd unit {unit} is missing or masked: install or unmask that unit"
+    used_ports = [port for host, port in _ADDRESSES[socket] if is_address_in_use((host, port))]
+    if used_ports and not _is_listening(socket):
+        return f"another process uses port {used_ports[0]}: find the process with `ss -ltnp`"
+    return ""
+
+
+def enable_relay(places: AgentInstallation, socket: RelaySocket, url: str, tls: AgentFlags) -> None:
+    """Have the relay listen, now and after a reboot, for the server at a URL. Raises AcmeManagerError and OSError."""
+    obstacle = explain_unavailable_relay(places, socket)
+    if obstacle:
+        raise Conflict(obstacle)
+    drop_in = plan_sandbox_drop_in(places, SETTINGS_FILE.parent)
+    urls = add_saved_node_urls(places.get_certificate_dir(), [url + API_PATH])
+    settings = derive_relay_settings(attrs.evolve(tls, config_path=str(places.config)), urls, os.environ)
+    folder = _get_settings_folder(places)
+    folder.mkdir(parents=True, exist_ok=True)
+    folder.chmod(0o755)
+    write_relay_settings(folder / SETTINGS_FILE.name, settings)
+    if drop_in:
+        allow_writing(drop_in, SETTINGS_FILE.parent)
+    was_enabled = is_relay_enabled(places, socket)
+    _get_condition_file(places, socket).touch()
+    try:
+        if not _is_listening(socket):
+            run_host_command(["systemctl", "stop", RELAY_SERVICE])  # systemd gives no new socket to a running service
+        run_host_command(["systemctl", "enable", "--now", socket.value])
+    except HostCommandFailed:
+        if not was_enabled:
+            disable_relay(places, socket)
+        raise
+
+
+def disable_relay(places: AgentInstallation, socket: RelaySocket) -> None:
+    """Close a socket, and delete the settings with the last socket. Raises HostCommandFailed and OSError."""
+    if not is_relay_enabled(places, socket):
+        return
+    if places.has_systemd_service and _is_loaded(socket.value):
+        run_host_command(["systemctl", "disable", "--now", socket.value])
+        run_host_command(["systemctl", "stop", RELAY_SERVICE])  # a running relay holds the port
+    _get_condition_file(places, socket).unlink()
+    if not any(is_relay_enabled(places, other) for other in RelaySocket):
+        shutil.rmtree(_get_settings_folder(places))
+
+
+def _get_settings_folder(places: AgentInstallation) -> Path:
+    return places.path / SETTINGS_FILE.parent.relative_to("/")
+
+
+def _get_condition_file(places: AgentInstallation, socket: RelaySocket) -> Path:
+    """Return the file without which the socket unit does not start."""
+    return _get_settings_folder(places) / f"{socket.value}.enabled"
+
+
+def _is_loaded(unit: str) -> bool:
+    return read_unit_properties(unit, "LoadState").get("LoadState") == "loaded"
+
+
+def _is_listening(socket: RelaySocket) -> bool:
+    return read_unit_properties(socket.value, "ActiveState").get("ActiveState") == "active"

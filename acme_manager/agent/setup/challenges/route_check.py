@@ -1,0 +1,123 @@
+"""Tests from this host whether a name's challenges reach the server, before a CA counts a failed validation."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from http import HTTPStatus
+from urllib.parse import urlsplit
+
+import h11
+import httpx
+import trio
+
+from acme_manager.agent.setup.challenges.relay_service import RELAY_SERVICE
+from acme_manager.agent.setup.new_host import WEB_SERVER_PROGRAMS, list_listening_addresses
+from acme_manager.agent.setup.transaction.addresses import find_local_host
+from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange
+from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
+from acme_manager.common.errors import ChallengeNotFound
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+from acme_manager.common.net.tls import create_unverified_tls_context
+from acme_manager.common.tls_probe.handshake import PROXY_HEADER, open_tcp_connection
+from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.util.concurrency import map_concurrently
+
+_PROBE_PATH = ACME_CHALLENGE_PATH + PROBE_TOKEN
+_POLL_INTERVAL_SECONDS = 0.2
+_MAX_CONCURRENT_REQUESTS = 8
+_MAX_REDIRECTS = 3
+_MAX_BODY_BYTES = 4096
+_GATEWAY_ERRORS = {HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
+_RELAY_ADVICE = (
+    f"See `journalctl -u {RELAY_SERVICE}`. If that log is empty on a host with SELinux, run "
+    "`setsebool -P httpd_can_network_connect on`, or `setsebool -P haproxy_connect_any on` for HAProxy"
+)
+
+
+def find_unrouted_names(names: Collection[str], change: WebServerConfigChange | None = None) -> Mapping[str, str]:
+    """Wait until the challenges of these names reach the server. Return the reason for each name that still fails.
+
+    `change` is the applied result of `plan_routes`. Without a change, the relay itself has port 80.
+    """
+    return trio.run(_RouteCheck(change.outcomes if change else ()).wait_for_routes, names)
+
+
+class _RouteCheck:
+    """Requests the probe token at this host's own addresses, also after a redirect."""
+
+    def __init__(self, outcomes: Sequence[NameOutcome]) -> None:
+        configured = {outcome.address for outcome in outcomes}
+        listening = list_listening_addresses(WEB_SERVER_PROGRAMS) if outcomes else ()
+        hosts = {address: find_local_host(address, configured, listening) for address in configured}
+        self._targets: dict[tuple[str, int], ProbeTarget] = {}  # by name and port
+        for outcome in sorted(outcomes, key=lambda outcome: not outcome.has_own_site):
+            port = outcome.address[1]
+            if hosts[outcome.address]:
+                target = ProbeTarget(host=hosts[outcome.address], port=port, proxy_protocol=outcome.proxy_protocol)
+                self._targets.setdefault((outcome.name, port), target)
+
+    async def wait_for_routes(self, names: Collection[str]) -> Mapping[str, str]:
+        failures = dict.fromkeys(names, f"a challenge request on this host gets no answer. {_RELAY_ADVICE}")
+
+        async def check(name: str) -> None:
+            failures[name] = await self._explain_failure(name)
+            if not failures[name]:
+                del failures[name]
+
+        with trio.move_on_after(RELOAD_TIMEOUT_SECONDS):
+            while failures:
+                await map_concurrently(check, list(failures), max_concurrency=_MAX_CONCURRENT_REQUESTS)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)  # also after a success: old workers accept for a moment
+        return failures
+
+    async def _explain_failure(self, name: str) -> str:
+        url = f"http://{name}{_PROBE_PATH}"
+        for _ in range(_MAX_REDIRECTS + 1):  # HAProxy's `redirect` rules precede the route
+            try:
+                response = await self._request(url)
+            except (OSError, ValueError, trio.BrokenResourceError, h11.ProtocolError) as error:
+                return f"the request for {url} on this host has failed: {error}. Check the web server's log"
+            if str(ChallengeNotFound(PROBE_TOKEN)).encode() in response.content:
+                return ""
+            result = f"{url} answers with status {response.status_code} on this host"
+            if response.status_code in _GATEWAY_ERRORS:
+                return f"{result}. {_RELAY_ADVICE}"
+            url = response.headers.get("Location", "")
+            if not url.endswith(_PROBE_PATH):
+                return f"{result}. Exempt {ACME_CHALLENGE_PATH} from the rule that answers before the challenge route"
+        return f"the challenge request is redirected too often. Exempt {ACME_CHALLENGE_PATH} from the redirects"
+
+    async def _request(self, url: str) -> httpx.Response:
+        name = urlsplit(url).hostname or ""
+        port = HTTPS_PORT if url.startswith("https:") else HTTP_PORT
+        target = self._targets.get((name, port)) or ProbeTarget(host="127.0.0.1", port=port)
+        async with await open_tcp_connection(target) as stream:
+            if target.proxy_protocol:
+                await stream.send_all(PROXY_HEADER)
+            if port == HTTP_PORT:
+                return await _exchange(stream, name)
+            tls = create_unverified_tls_context()  # as a CA does
+            return await _exchange(trio.SSLStream(stream, tls, server_hostname=name, https_compatible=True), name)
+
+
+async def _exchange(stream: trio.abc.Stream, name: str) -> httpx.Response:
+    """Request the probe token, and return the status, any redirect, and the start of the body."""
+    client = h11.Connection(h11.CLIENT)
+    headers = [("Host", name), ("User-Agent", "acme-manager-setup"), ("Connection", "close")]
+    await stream.send_all(client.send(h11.Request(method="GET", target=_PROBE_PATH, headers=headers)))
+    status = 0
+    location = b""
+    body = b""
+    while client.their_state in {h11.SEND_RESPONSE, h11.SEND_BODY} and len(body) < _MAX_BODY_BYTES:
+        event = client.next_event()
+        if event is h11.NEED_DATA:
+            client.receive_data(bytes(await stream.receive_some()))
+        elif isinstance(event, h11.Response):
+            status = event.status_code
+            location = re.sub(rb"[^!-~]", b"_", dict(event.headers).get(b"location", b""))
+        elif isinstance(event, h11.Data):
+            body += event.data
+    return httpx.Response(status, headers={b"Location": location}, content=body)

@@ -1,0 +1,5 @@
+"""The parts of an HTTP-01 request on which the server, the relay and the web servers' routes agree."""
+
+ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
+PROBE_TOKEN = "is-this-acme-manager"  # noqa: S105 not a secret
+"""No CA issues this token, so every node answers with its own not-found error."""

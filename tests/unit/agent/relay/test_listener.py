@@ -1,0 +1,97 @@
+"""The relay accepts only challenge requests, within limits, and exits when idle."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from http import HTTPStatus
+
+import pytest
+import trio
+from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
+
+from acme_manager.agent.relay import listener
+from acme_manager.agent.relay.upstream import RelayResponse
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+
+TOKEN = "a-_Z" * 11
+TARGET = ACME_CHALLENGE_PATH + TOKEN
+
+
+def format_request(target=TARGET, method="GET", headers=""):
+    return f"{method} {target} HTTP/1.1\r\nHost: a\r\n{headers}\r\n".encode()
+
+
+@asynccontextmanager
+async def open_relay():
+    """Yield a function that connects to a relay, and the tokens that the relay has passed on."""
+    tokens = []
+
+    async def fetch(token):
+        tokens.append(token)
+        return RelayResponse(HTTPStatus.OK, b"response")
+
+    async def connect():
+        return await streams.enter_async_context(await open_stream_to_socket_listener(sockets[0]))
+
+    sockets = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    with trio.fail_after(10 * listener.IDLE_TIMEOUT_SECONDS):
+        async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
+            nursery.start_soon(listener.RelayListener(fetch).serve_until_idle, sockets)
+            yield connect, tokens
+            nursery.cancel_scope.cancel()
+
+
+async def send(stream, request):
+    await stream.send_all(request)
+    return int((await stream.receive_some()).split()[1])
+
+
+async def test_relay_passes_on_only_a_get_for_a_well_formed_token():
+    statuses = {
+        format_request(method="POST"): 405,
+        format_request(method="HEAD"): 405,
+        format_request("a:443", method="CONNECT"): 405,
+        format_request("/metrics"): 404,
+        format_request(f"{TARGET}/../../../metrics"): 404,
+        format_request(f"{TARGET}%2f"): 404,
+        format_request(f"{TARGET}?a=b"): 404,
+        format_request(f"{TARGET}{'a' * 300}"): 404,
+        format_request(f"{ACME_CHALLENGE_PATH}short"): 404,
+        format_request(headers="Content-Length: 5\r\n"): 400,
+        format_request(headers="Transfer-Encoding: chunked\r\n"): 400,
+        format_request(headers="User-Agent: acme-manager-relay\r\n"): 508,
+        format_request(headers=f"Cookie: {'a' * 9000}\r\n"): 431,
+        b"\x16\x03\x01": 400,
+        format_request(headers="Connection: upgrade\r\nUpgrade: h2c\r\n") + format_request(): 200,
+        f"GET {ACME_CHALLENGE_PATH}{PROBE_TOKEN} HTTP/1.0\r\n\r\n".encode(): 200,
+    }
+    async with open_relay() as (connect, tokens):
+        await (await connect()).aclose()
+        for request, status in statuses.items():
+            assert await send(await connect(), request) == status, request
+    assert tokens == [TOKEN, PROBE_TOKEN]
+
+
+async def test_silent_clients_do_not_lock_out_the_ca(monkeypatch, mock_clock):
+    monkeypatch.setattr(listener, "MAX_CONNECTIONS", 2)
+    async with open_relay() as (connect, _):
+        oldest = await connect()
+        await wait_all_tasks_blocked()
+        slow = await connect()
+        await slow.send_all(b"GET /")
+        assert await send(await connect(), format_request()) == 200
+        assert await oldest.receive_some() == b""
+        mock_clock.jump(listener.CLIENT_TIMEOUT_SECONDS)
+        assert await slow.receive_some() == b""
+
+
+async def test_relay_exits_only_when_idle(mock_clock):
+    async with open_relay() as (connect, _):
+        for _ in range(3):
+            assert await send(await connect(), format_request()) == 200
+            await wait_all_tasks_blocked()
+            mock_clock.jump(listener.IDLE_TIMEOUT_SECONDS - 1)
+        mock_clock.jump(1)
+        await wait_all_tasks_blocked()
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            await connect()
