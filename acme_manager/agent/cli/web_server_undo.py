@@ -14,8 +14,8 @@ from acme_manager.agent.setup.agent_files import (
     UndoableHostSetup,
     compute_web_server_undo_edits,
 )
-from acme_manager.agent.setup.inventory.renewals import describe_planned_resumption, resume_renewals
 from acme_manager.agent.setup.challenges.routes import restore_routes
+from acme_manager.agent.setup.inventory.renewals import describe_planned_resumption, resume_renewals
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, read_configured_leaves
 from acme_manager.agent.setup.transaction.interruption import Interruption

@@ -11,13 +11,13 @@ import httpx
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
+from acme_manager.common.net.http01 import PROBE_TOKEN
 from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
-_PROBE_TOKEN = "is-this-acme-manager"  # no CA issues it, so every node answers with its own not-found error  # noqa: S105 not a secret
 _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
 _MAX_ADDRESSES = 4
 _MAX_REDIRECTS = 5
@@ -54,7 +54,7 @@ class ReachabilityResult:
             return advice[0].lower() + advice[1:].removesuffix(".")
         if self.ok:
             return ""
-        return f'request that URL from outside your network: the answer must be "{ChallengeNotFound(_PROBE_TOKEN)}"'
+        return f'request that URL from outside your network: the answer must be "{ChallengeNotFound(PROBE_TOKEN)}"'
 
 
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
@@ -74,7 +74,7 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
     if parsed_address.is_link_local or parsed_address.is_multicast or parsed_address.is_unspecified:
         return ReachabilityResult(None, f"a CA can't connect to the address {address}", Http01Fault.UNREACHABLE)
     host = f"[{domain}]" if ":" in domain else domain
-    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{_PROBE_TOKEN}")
+    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{PROBE_TOKEN}")
     connections = HttpConnectionPool(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
     is_redirected = False
 
@@ -94,7 +94,7 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                 response = await connections.handle_async_request(request)
                 body = await read_response_body(response, _MAX_RESPONSE_BYTES)
                 if not response.has_redirect_location:
-                    if str(ChallengeNotFound(_PROBE_TOKEN)).encode() in (body or b""):
+                    if str(ChallengeNotFound(PROBE_TOKEN)).encode() in (body or b""):
                         return ReachabilityResult(True, f"{address} reaches this server")
                     status = response.status_code
                     detail = f"{address} reaches a different server, which answers with status {status}"

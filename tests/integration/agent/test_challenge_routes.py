@@ -9,7 +9,6 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
 from acme_manager.agent.setup.agent_files import (
@@ -20,6 +19,7 @@ from acme_manager.agent.setup.agent_files import (
 )
 from acme_manager.agent.setup.challenges import route_check, routes
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from tests.integration.agent.web_server import NAME, WebServer, output_of
@@ -40,6 +40,12 @@ pid FOLDER/pid;
 events {}
 http {
 access_log off;
+client_body_temp_path FOLDER/client_body;
+proxy_temp_path FOLDER/proxy;
+fastcgi_temp_path FOLDER/fastcgi;
+uwsgi_temp_path FOLDER/uwsgi;
+scgi_temp_path FOLDER/scgi;
+server { listen 127.0.0.1:PORT; }
 proxy_intercept_errors on;
 server { listen ADDRESS:80 default_server; server_name _; location / { return 403; } }
 server {
@@ -134,7 +140,7 @@ listen secure
     http-request auth
 """
 CONFIGS = {
-    "nginx": NGINX.replace("http {\n", "http {\nserver { listen 127.0.0.1:PORT; }\n"),
+    "nginx": NGINX,
     "apache2": APACHE_MODULES + APACHE,
     "haproxy": HAPROXY,
 }
@@ -184,7 +190,8 @@ def write_edits(edits):
 
 
 async def get(scheme, host, path):
-    async with httpx.AsyncClient(verify=False, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
+    transport = httpx.AsyncHTTPTransport(verify=False, retries=5)  # a web server opens its ports one by one
+    async with httpx.AsyncClient(transport=transport, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
         sni = {"sni_hostname": host.partition(":")[0]}
         response = await client.get(f"{scheme}://{ADDRESS}{path}", headers={"Host": host}, extensions=sni)
     return response.status_code, response.text
@@ -299,7 +306,7 @@ def test_special_characters_never_reach_the_configuration(tmp_path, monkeypatch)
 @pytest.mark.parametrize(
     ("kind", "template"),
     [
-        ("nginx", CONFIGS["nginx"].replace("    if ($host", "LINES\n    if ($host")),
+        ("nginx", NGINX.replace("    if ($host", "LINES\n    if ($host")),
         ("apache2", CONFIGS["apache2"].replace("    RewriteEngine", "LINES\n    RewriteEngine")),
         ("haproxy", HAPROXY.partition(".if")[0] + "LINES\n"),
         ("caddy", "{\nadmin off\ndefault_bind ADDRESS\n}\nLINES\nhttp://:PORT {\nbind 127.0.0.1\n}\n"),

@@ -62,9 +62,7 @@ HAS_NO_PORT = """[ -z "$(ss -Hltn 'sport = 402 or sport = 80')" ]"""
 def test_relay_is_unprivileged_follows_the_agent_and_listens_only_when_enabled(tmp_path):
     with booted_machine(tmp_path, "apache2") as machine:
         machine.run(PREPARE)
-        machine.run(
-            f"sh /postinst configure 0.4.0; systemctl start {RELAY_SERVICE}-public.socket; {HAS_NO_PORT}"
-        )
+        machine.run(f"sh /postinst configure 0.4.0; systemctl start {RELAY_SERVICE}-public.socket; {HAS_NO_PORT}")
         with open_machine_server(machine, tmp_path) as server:
             machine.run(f"{server.create_install_command()} -s -- -yes -web-server=none")
             machine.run(f"{sys.executable} -c {shlex.quote(ENABLE_RELAY)} || ! journalctl -u {RELAY_SERVICE}")
@@ -80,6 +78,4 @@ def test_relay_is_unprivileged_follows_the_agent_and_listens_only_when_enabled(t
         machine.run(f"sh /prerm upgrade; ! {HAS_NO_PORT}")
         machine.run(f"sh /prerm remove; sh /postrm remove; {HAS_NO_PORT}")
         machine.run(f"sh /postinst configure 0.4.0; ! {HAS_NO_PORT}")
-        machine.run(
-            f"sh /prerm remove; sh /postrm purge; {HAS_NO_PORT}; ! ls -d /var/lib/*-relay"
-        )
+        machine.run(f"sh /prerm remove; sh /postrm purge; {HAS_NO_PORT}; ! ls -d /var/lib/*-relay")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import aclosing
 from pathlib import Path
 
 import attrs
@@ -10,11 +11,14 @@ import httpx
 import pytest
 import trio
 
+from acme_manager.agent.relay.publishing import write_relay_settings
+from acme_manager.agent.relay.settings import RelaySettings
+from acme_manager.agent.relay.upstream import ChallengeFetcher
 from acme_manager.common.config.model import Flags
 from tests.integration.api.documented_proxies import open_documented_proxy, read_proxy_config_from_manual, running
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.reverse_proxies import haproxy
-from tests.support.tls import client_context, server_files
+from tests.support.tls import authority, client_context, server_files
 from tests.unit.server.api.socket_server import SOON, Recorder, open_server, serving
 from tests.unit.server.services.harness import ALICE, certificate_params
 
@@ -42,6 +46,7 @@ USUAL = {
     "nginx": r"location ~ /\. { deny all; } location / { return 301 https://$host$request_uri; }",
     "apache": "RewriteEngine on\nRewriteRule ^ https://%{HTTP_HOST}%{REQUEST_URI} [R=301,L]",
 }
+CERTBOT_REDIRECT = "if ($host = 127.0.0.1) { return 301 https://$host$request_uri; } return 404;"
 COMPRESSING = {
     "nginx": "gzip on; gzip_proxied any; gzip_types application/json; location / {{ proxy_pass http://{upstream}; }}",
     "haproxy": "listen all\n bind {at}\n compression algo gzip\n server a {upstream}",
@@ -57,6 +62,8 @@ def for_challenges(proxy: str, upstream: str, at: str) -> str:
         "10.0.0.3:8989": f"{LOOPBACK}:{free_port()}",
         "bind :::80 v4v6": f"bind {at}",
         "listen 80; listen [::]:80;": f"listen {at}; {WEBSOCKETS} {USUAL['nginx']}",
+        "location ^~": f"{CERTBOT_REDIRECT} location ^~",
+        "use_backend": "http-request redirect scheme https\n use_backend",
     }
     text = read_proxy_config_from_manual("docs/certificates/http-01.md", proxy, replacements)
     text = text.replace("http:// {", f"http://:{at.rpartition(':')[2]} {{\n    bind {LOOPBACK}")
@@ -133,6 +140,10 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
         open_documented_proxy(proxy, tmp_path, {}) as (server, url),
         httpx.AsyncClient(base_url=url, verify=client_context(), trust_env=False, timeout=SOON) as browser,
     ):
+        settings = RelaySettings(agent_config="", urls=(url,), ca_certificates=authority().cert_pem.bytes().decode())
+        write_relay_settings(tmp_path / "relay.json", settings)
+        async with aclosing(ChallengeFetcher(tmp_path / "relay.json", {})) as relay:
+            assert (await relay.fetch("unknown")).status == 404
         login = await browser.get("/ui/login")
         assert "Content-Encoding" not in login.headers
         form = re.findall(r'<input type="hidden" name="(.*?)" value="(.*?)"', login.text)

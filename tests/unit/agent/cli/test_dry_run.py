@@ -44,6 +44,7 @@ DESTRUCTIVE = {
     "upgrade": [("upgrade", "would upgrade")],
 }
 READ_ONLY = {
+    "relay": "relay",
     "status": "status",
     "list": "list",
     "get": "get www",

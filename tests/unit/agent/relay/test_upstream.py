@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import socket
-from unittest.mock import ANY
 from contextlib import aclosing, asynccontextmanager
+from unittest.mock import ANY
 
 import pytest
 from cryptography import x509

@@ -11,6 +11,7 @@ complete -c acme-manager-client -n __fish_is_first_arg -a eab -d 'Print this API
 complete -c acme-manager-client -n __fish_is_first_arg -a upgrade -d 'Upgrade the agent to the version that the server offers.'
 complete -c acme-manager-client -n __fish_is_first_arg -a setup -d 'Enroll this host, install a certificate and configure the web server.'
 complete -c acme-manager-client -n __fish_is_first_arg -a service -d 'List, change or remove the services and destinations that use this host\'s certificates.'
+complete -c acme-manager-client -n __fish_is_first_arg -a relay -d 'Pass HTTP-01 challenges to the server. systemd runs this command.'
 complete -c acme-manager-client -n __fish_is_first_arg -a help -d 'Show the help of the program, or of one command.'
 complete -c acme-manager-client -n __fish_is_first_arg -a version -d 'Print the version.'
 complete -c acme-manager-client -o client.check-config-interval -x -d 'How often the agent rereads its configuration, asks the server for new certificates, and installs them. A duration such as 5m.'
