@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import os
+import pwd
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -60,7 +62,18 @@ def format_remove_command(certificate: ClientCertificate) -> str:
     ]
     if Path(certificate.renewal_file).parent.name.endswith(_ECDSA_SUFFIX):
         words.append("--ecc")
+    with suppress(OSError, KeyError):
+        owner = Path(certificate.home).lstat().st_uid
+        if owner != os.geteuid():  # root must not run another user's script
+            words = ["su", "-", pwd.getpwuid(owner).pw_name, "-s", "/bin/sh", "-c", shlex.join(words)]
     return shlex.join(words)
+
+
+def _may_write(renewal_file: Path, copy: Path) -> bool:
+    """Return False if the settings of an unprivileged user claim a file of another user."""
+    with suppress(OSError):
+        return renewal_file.stat().st_uid in {0, copy.stat().st_uid}
+    return False
 
 
 def _list_job_homes(job: ScheduledJob) -> Sequence[Path]:
@@ -79,7 +92,7 @@ def _build_certificate(
         name=file.stem,
         home=str(home),
         file=str(file.with_name("fullchain.cer")),
-        paths=list(map(str, [file.parent, *copies])),
+        paths=list(map(str, [file.parent, *(copy for copy in copies if _may_write(file, copy))])),
         renewal_file=str(file),
         hooks=list(map(str, hooks)),
         scripts=[str(file), *list_hook_programs(hooks)],

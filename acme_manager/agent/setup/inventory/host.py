@@ -15,7 +15,7 @@ from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
 from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
-from acme_manager.agent.setup.inventory.survey import HostSurvey
+from acme_manager.agent.setup.inventory.survey import HostSurvey, is_part_of_renewal
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -80,7 +80,9 @@ def _list_used_certificates(survey: HostSurvey) -> Iterator[_UsedCertificate]:
             yield _UsedCertificate(Path(certificate.file), references, certificate)
     for reference in survey.references:
         is_placeholder = reference.real_path.name in PLACEHOLDER_FILE_NAMES
-        if reference not in attributed and not is_placeholder and survey.read_chain(reference.path):
+        if reference in attributed or is_placeholder or not survey.read_chain(reference.path):
+            continue
+        if not any(is_part_of_renewal(reference, certificate) for certificate in survey.client_certificates):
             yield _UsedCertificate(reference.path, [reference])
 
 

@@ -40,7 +40,7 @@ def list_matching_paths(folder: Path, *patterns: str) -> list[Path]:
     """Return the paths below a folder that match any shell pattern, as far as the folders can be read."""
     paths = list[Path]()
     for pattern in patterns:
-        with suppress(OSError):
+        with suppress(OSError, ValueError):  # a pattern from a file may be invalid
             paths += sorted(folder.glob(pattern))
     return paths
 

@@ -20,8 +20,9 @@ _TIMER_UNIT = re.compile(r"^Unit\s*=\s*(\S+)", re.MULTILINE)
 _UNIT_SETTING = re.compile(r"^(?:Exec\w+|Environment\w*)\s*=\s*[-+!@:]*(.*)|^(WorkingDirectory=.*)", re.MULTILINE)
 _ABSOLUTE_PATH = re.compile(r"(?<![\w./:$}-])/[\w.@+/-]+")
 _OUTPUT_REDIRECTION = re.compile(r">+\s*\S+")
-_VARIABLE_ASSIGNMENT = re.compile(r"""^\s*(?:export\s+)?(\w+)=(["']?)(.*)\2\s*$""", re.MULTILINE)
+_VARIABLE_ASSIGNMENT = re.compile(r"""^[ \t]*(?:export +)?(\w+)=(["']?)(.*)\2[ \t]*$""", re.MULTILINE)
 _VARIABLE = re.compile(r"\$\{?(\w+)\}?")
+_INTERPRETERS = frozenset({"bash", "env", "perl", "python3", "sh", "sudo"})
 _SERVICE_COMMAND = re.compile(r"(?:sudo )?(?:\S*/)?(?:systemctl|service|nginx -s)(?: [\w@.-]+){1,4}")
 
 
@@ -31,13 +32,20 @@ class Hook(msgspec.Struct, frozen=True):
     command: str
     origin: str
 
+    @property
+    def program(self) -> str:
+        """The program or script that the command begins with."""
+        words = [word for word in split_shell_words(self.command) if "=" not in word]
+        if len(words) > 1 and Path(words[0]).name in _INTERPRETERS and _ABSOLUTE_PATH.fullmatch(words[1]):
+            return words[1]
+        return words[0] if words else ""
+
     def __str__(self) -> str:
         """Describe the hook without arguments that may contain secrets."""
         if _SERVICE_COMMAND.fullmatch(self.command):
             return f"{self.command} ({self.origin})"
-        program = next((word for word in split_shell_words(self.command) if "=" not in word), "")
-        omission = "" if program == self.command else " ..."
-        return f"{program}{omission} ({self.origin})"
+        omission = "" if self.command.endswith(self.program) else " ..."
+        return f"{self.program}{omission} ({self.origin})"
 
 
 class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +79,7 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_hook_programs(hooks: Sequence[Hook]) -> Sequence[str]:
     """Return the files that these hooks run."""
-    return sorted({word for hook in hooks for word in split_shell_words(hook.command)[:1] if word.startswith("/")})
+    return sorted({hook.program for hook in hooks if hook.program.startswith("/")})
 
 
 def find_scheduled_jobs(root: Path, programs: Sequence[str]) -> Sequence[ScheduledJob]:

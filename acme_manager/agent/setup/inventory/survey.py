@@ -53,10 +53,9 @@ class HostSurvey:
         self.references = list[PathReference]()
         self.leftovers = list[PathReference]()
         managed_folders = list_managed_folders(places)
-        client_paths = {path for client in self.client_certificates for path in _list_client_paths(client)}
         for reference in (*of_sites, *found):
             location = Path(reference.user.location)
-            if is_below_any(reference.real_path, managed_folders) or is_below_any(location, client_paths):
+            if is_below_any(reference.real_path, managed_folders):
                 continue
             is_leftover = any(sites.ignores(location) for sites in self.web_servers)
             (self.leftovers if is_leftover else self.references).append(reference)
@@ -65,7 +64,8 @@ class HostSurvey:
         self, certificate: ClientCertificate, references: Iterable[PathReference]
     ) -> Sequence[PathReference]:
         """Return the references to a certificate's files, to a copy, or to a folder from which a service may choose."""
-        own_paths = {*certificate.paths, *map(os.path.realpath, certificate.paths)}
+        real_paths = (f"{os.path.realpath(path.parent)}/{path.name}" for path in map(Path, certificate.paths))
+        own_paths = {*certificate.paths, *real_paths}
         leaf = self.read_chain(Path(certificate.file))[:1]
         collection = Path(certificate.paths[0]).parent  # such as letsencrypt/live
 
@@ -80,7 +80,9 @@ class HostSurvey:
                 return True
             return bool(leaf) and self.read_chain(reference.real_path)[:1] == leaf
 
-        return list(filter(matches, references))
+        return [
+            reference for reference in filter(matches, references) if not is_part_of_renewal(reference, certificate)
+        ]
 
     def list_users(self, references: Iterable[PathReference]) -> Sequence[FileUser]:
         """Return the users of some references. A web server's sites stand for all its configuration files."""
@@ -117,7 +119,7 @@ def is_below_any(path: Path, parents: Iterable[str]) -> bool:
     return f"{path}/".startswith(tuple(f"{parent}/" for parent in parents))
 
 
-def _list_client_paths(certificate: ClientCertificate) -> Sequence[str]:
-    """Return the client's own files and folders, whose references are no sign of use."""
-    folders = [f"{certificate.home}/{name}" for name in ("renewal", "renewal-hooks", "cli.ini")]
-    return [*folders, *certificate.paths, *certificate.scripts]
+def is_part_of_renewal(reference: PathReference, certificate: ClientCertificate) -> bool:
+    """Return True for a reference in the client's own files or in the certificate's hooks, which is no sign of use."""
+    settings = [f"{certificate.home}/{name}" for name in ("live", "renewal", "renewal-hooks", "cli.ini")]
+    return is_below_any(Path(reference.user.location), [*settings, *certificate.paths, *certificate.scripts])

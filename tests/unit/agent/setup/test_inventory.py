@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import shutil
 from pathlib import Path
 from threading import Event
 
@@ -120,7 +121,10 @@ def test_each_certificate_in_use_and_each_plain_site_is_one_candidate(host: Host
             "etc/letsencrypt/renewal-hooks/deploy/push": f"scp {LIVE}/*.pem nas:",
             "etc/letsencrypt/renewal-hooks/pre/a~": "",
         },
-        {RENEWAL: "[renewalparams]\nrenew_hook = ROOT/usr/local/bin/push\n", "usr/local/bin/push": f"cp {LIVE}/* /x"},
+        {
+            RENEWAL: "[renewalparams]\nrenew_hook = sh ROOT/usr/local/bin/push\n",
+            "usr/local/bin/push": f"cp {LIVE}/* /x",
+        },
         {"var/spool/cron/crontabs/root": "0 3 * * * certbot renew --deploy-hook 'push secret'\n"},
     ],
 )
@@ -158,6 +162,30 @@ def test_certbot_stops_only_when_the_last_user_is_gone(host: Host, file: str, te
     host.write({file: f"# {text}", "etc/other.conf": f"{LIVE}-0001/cert.pem ROOT/etc/letsencrypt"})
     assert "certbot no longer renews" in host.stop()
     assert host.is_stopped()
+
+
+def test_hook_of_another_certificate_is_a_user(host: Host) -> None:
+    host.add_lineage("a.test")
+    host.add_lineage("b.test", settings="renew_hook = ROOT/usr/local/bin/push\n")
+    host.write({"usr/local/bin/push": f"scp {LIVE}/* nas:"})
+    host.stop()
+    assert not host.is_stopped()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create the files of another user")
+def test_client_of_another_user_claims_no_file_of_root(host: Host) -> None:
+    file = host.add_lineage("a.test")
+    host.add_site("a.test", file)
+    host.write(
+        {
+            "home/u/.acme.sh/u.test/fullchain.cer": leaf(names=("u.test",)),
+            "home/u/.acme.sh/u.test/u.test.conf": f"Le_Domain='u.test'\nLe_RealFullChainPath='{file}'\n",
+        }
+    )
+    for path in (host.root / "home").rglob("*"):
+        shutil.chown(path, "nobody")
+    assert [candidate.names for candidate in host.list_candidates()] == [["a.test"]]
+    assert "run: su - nobody " in host.stop()
 
 
 def test_link_in_the_folder_of_a_service_is_a_use(host: Host) -> None:
