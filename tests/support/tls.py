@@ -31,9 +31,9 @@ def authority() -> trustme.CA:
     return trustme.CA()
 
 
-def server_files(folder: Path) -> ServerFiles:
-    """Make a certificate for `localhost` and 127.0.0.1, as files in `folder`."""
-    leaf = authority().issue_cert("localhost", "127.0.0.1")
+def server_files(folder: Path, *names: str) -> ServerFiles:
+    """Make a certificate for `localhost`, 127.0.0.1 and `names`, as files in `folder`."""
+    leaf = authority().issue_cert(*dict.fromkeys(("localhost", "127.0.0.1", *names)))
     files = ServerFiles(chain=folder / "tls.pem", key=folder / "tls.key", ca=folder / "tls-ca.pem")
     files.chain.write_bytes(b"".join(pem.bytes() for pem in leaf.cert_chain_pems))
     files.key.write_bytes(leaf.private_key_pem.bytes())

@@ -20,6 +20,7 @@ import yaml
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
+from tests.integration.agent.printed_lines import read_printed_lines
 from tests.integration.site import eventually
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 
@@ -98,12 +99,6 @@ class Host:
     def add_service(self, name: str, *settings: str) -> None:
         self.append(f"/etc/systemd/system/{name}.service", "\n".join(["[Service]", *settings]))
         self.machine.run("systemctl daemon-reload")
-
-
-def read_printed_lines(output: str, caption: str) -> str:
-    match = re.search(rf"{re.escape(caption)}.*:\n((?:    .*\n)+)", output)
-    assert match, output
-    return match[1]
 
 
 def configure_container(host: Host, output: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from scripts.support.markdown_pages import ROOT, blocks
-from tests.integration.unattended.machines import Machine
+from tests.integration.machines import Machine
 from tests.support.manual import steps
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.server.embedded_storage.program import find_openbao_binary
-from tests.integration.unattended.machines import Machine
+from tests.integration.machines import Machine
 from tests.support import go_clock
 
 _OFFSET_FILE = "/etc/faketimerc"

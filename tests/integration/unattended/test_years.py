@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.machines import open_machines
 from tests.integration.unattended.installation import DNS_NAMES, SITES, Installation
-from tests.integration.unattended.machines import open_machines
 from tests.integration.unattended.observer import find_failed_handshakes, send_request
 from tests.integration.unattended.shifted_clock import ShiftedClock
 from tests.integration.unattended.timeline import Timeline

@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from scripts.packages.system import Failed
+from tests.integration.machines import SETTLE_TIMEOUT_SECONDS
 from tests.integration.unattended import observer
 from tests.integration.unattended.installation import ACME_DIRECTORY, Installation
-from tests.integration.unattended.machines import SETTLE_TIMEOUT_SECONDS
 from tests.integration.unattended.shifted_clock import ShiftedClock
 
 _FIRST_POLL_DELAY_SECONDS = 1.0

@@ -40,6 +40,7 @@ async def bind(
     key: TsigKey | None = None,
     elsewhere: Mapping[str, str] | None = None,
     keys: Mapping[str, TsigKey] | None = None,
+    fixed_port: int = 0,
 ) -> AsyncIterator[DnsServer]:
     """Start BIND for `zones`, which maps each zone to its update policy: `zonesub TXT`, `zonesub ANY`, or "" for none.
 
@@ -50,7 +51,7 @@ async def bind(
 
     async def attempt() -> DnsServer:
         where = new_folder(folder, "bind")
-        address, port = here().address, steady_port("bind")
+        address, port = here().address, fixed_port or steady_port("bind")
         config = _CONFIG.format(folder=where, port=port, address=address, key=its_key)
         (where / "root.zone").write_text(zone_file(".", address, {".": _delegations(elsewhere or {})}))
         config += "".join(_KEY.format(key=zone_key) for zone_key in (keys or {}).values())

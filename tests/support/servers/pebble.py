@@ -66,6 +66,7 @@ class Pebble:
 async def pebble(
     folder: Path,
     *,
+    address: str = LOOPBACK,
     dns: Address | None = None,
     http_port: int = 5002,
     tls_port: int | None = None,
@@ -89,10 +90,10 @@ async def pebble(
 
     async def attempt(folder: Path) -> Pebble:
         where = new_folder(folder, "pebble")
-        files = tls.server_files(where)
+        files = tls.server_files(where, address)
         acme_port, management_port, closed = free_ports(3)
         config = {
-            "listenAddress": f"{LOOPBACK}:{acme_port}",
+            "listenAddress": f"{address}:{acme_port}",
             "managementListenAddress": f"{LOOPBACK}:{management_port}",
             "certificate": str(files.chain),
             "privateKey": str(files.key),
@@ -116,8 +117,9 @@ async def pebble(
         }
         if always_valid:
             env["PEBBLE_VA_ALWAYS_VALID"] = "1"
+        host = "localhost" if address == LOOPBACK else address
         ca = Pebble(
-            directory=f"https://localhost:{acme_port}/dir",
+            directory=f"https://{host}:{acme_port}/dir",
             management=f"https://localhost:{management_port}",
             ca_pem=files.ca,
             program=Program(argv=tuple(argv), folder=where, env=env),
@@ -127,7 +129,7 @@ async def pebble(
 
     bindings = tuple(sorted((eab or {}).items()))
     checks = dns, http_port, tls_port, strict, authz_reuse, always_valid
-    kind = "pebble", checks, nonce_reject, bindings, validity, alternate_roots, chain_length
+    kind = "pebble", address, checks, nonce_reject, bindings, validity, alternate_roots, chain_length
     async with lent(kind, folder, attempt, _works) as ca:
         yield ca
 

@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import attrs
@@ -15,12 +15,13 @@ import pytest
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import ROOT, booted_machine
 from tests.support.namespace_hosts import open_hosts, why_no_hosts
+from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
 
 SETTLE_TIMEOUT_SECONDS = 3 * WAIT_TIMEOUT_SECONDS  # some workers of the server run once a minute
 _INSTALL_SCRIPT = f"""
 ln -sf {sys.prefix}/bin/acme-manager* /usr/bin/
-cp {ROOT}/config/systemd/*.service /etc/systemd/system/
+cp {ROOT}/config/systemd/* /etc/systemd/system/
 cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
 systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
 install -d -m 2750 -g acme-manager /etc/acme-manager
@@ -82,16 +83,19 @@ async def open_machines(folder: Path, dns_names: Mapping[str, str]) -> AsyncIter
     async with open_hosts(folder, list(dns_names)) as network:
         addresses = "".join(f"{host.address} {host.name} {dns_names[host.name]}\n" for host in network.hosts)
         with ExitStack() as stack:
-            machines = {}
-            for host in network.hosts:
-                options = [
-                    f"--machine={host.name}-{os.getpid()}",
-                    f"--network-namespace-path=/proc/{os.getpid()}/fd/{host.namespace}",
-                ]
-                booted = booted_machine(new_folder(folder, host.name), "systemd-nspawn", nspawn_options=options)
-                machine = Machine(host.name, stack.enter_context(booted))
-                machine.run(f"hostname {host.name}; systemctl stop '*.timer'")
-                machine.run(f"rm -f /etc/hosts; echo '{addresses}127.0.0.1 localhost' >/etc/hosts")
-                machine.run(_INSTALL_SCRIPT)
-                machines[host.name] = machine
-            yield machines
+            yield {host.name: stack.enter_context(boot_machine(folder, host, addresses)) for host in network.hosts}
+
+
+@contextmanager
+def boot_machine(folder: Path, place: Place, hosts_lines: str = "") -> Iterator[Machine]:
+    """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts."""
+    options = [
+        f"--machine={place.name}-{os.getpid()}",
+        f"--network-namespace-path=/proc/{os.getpid()}/fd/{place.namespace}",
+    ]
+    with booted_machine(new_folder(folder, place.name), "systemd-nspawn", nspawn_options=options) as container:
+        machine = Machine(place.name, container)
+        machine.run(f"hostname {place.name}; systemctl stop '*.timer'")
+        machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")
+        machine.run(_INSTALL_SCRIPT)
+        yield machine
