@@ -209,6 +209,8 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
         "acme-client-refuse",
         "token-limit",
         "install-commands",
+        "host-migrate",
+        "host-migration",
     }
     in_tour |= {"certificate-import", "certificate-automate", "csr-create", "csr", "csrs"}
     in_tour |= {

@@ -11,8 +11,9 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands import host_migration
 from acme_manager.admin_cli.commands.certificates.certificate import print_deployments
-from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
@@ -148,7 +149,7 @@ def list_hosts(
     query = {"q": " ".join(words), "owner": owner, "nested_limit": None if session.json else 1}
     hosts = session.client.get_all("/hosts", query, limit=limit)
     session.print_list(
-        hosts, merge_status_columns(_COLUMNS), empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'."
+        hosts, merge_status_columns(_COLUMNS), empty="No hosts. To add one, run 'acme-manager host add'."
     )
 
 
@@ -210,12 +211,24 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 @group.command(
     "add",
     examples="""
+    acme-manager host add
+    acme-manager host add --names example.com,www.example.com --names shop.example.com
     acme-manager host add www.example.com
     acme-manager host add www.example.com --target container
     acme-manager host add www.example.com --unattended | ssh root@web-3 sh
     """,
 )
-@certificate_argument
+@click.argument("certificate", required=False)
+@click.option("--owner", metavar="OWNER", help="The owner of the certificates, if there are several owners.")
+@click.option("--issuer", metavar="ISSUER", help="The issuer of the certificates, if there are several issuers.")
+@click.option(
+    "--names",
+    metavar="NAMES",
+    multiple=True,
+    help="Confirm a certificate in advance, by its comma-separated names. Repeat for more certificates.",
+)
+@click.option("--names-file", metavar="FILE", help="Like --names, with one certificate on each line.")
+@click.option("--wait/--no-wait", default=None, help="Wait for the proposal and the results. Default: on a terminal.")
 @click.option(
     "--target",
     metavar="ID",
@@ -224,12 +237,31 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @click.pass_obj
 def add_host(session: Session, /, target: str | None, unattended: bool, **selection: Any) -> None:
-    """Print the install command that adds a host to a certificate.
+    """Print the install command that adds a host.
+
+    Without CERTIFICATE, the host proposes a certificate for each of its sites, including those of certbot, acme.sh and
+    lego. Confirm the proposal here or with `host confirm`, or give the names in advance.
 
     The command contains an enrollment token, which works once. The server must have generated the certificate's key.
     A host that already has an agent keeps its other certificates. For a target without an install command, such as a
     laptop or an ACME client, the steps are printed instead.
     """
+    names = host_migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
+    wait = selection.pop("wait")
+    if selection["certificate"] is None:
+        if target is not None:
+            raise InvalidInput("--target needs a certificate", "Add CERTIFICATE, or omit --target.")
+        request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
+        host_migration.start_migration(session, request, unattended=unattended, wait=wait)
+        return
+    if names or wait is not None:
+        raise InvalidInput(
+            "--names, --names-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
+        )
+    _add_host_to_certificate(session, target, unattended, **selection)
+
+
+def _add_host_to_certificate(session: Session, /, target: str | None, unattended: bool, **selection: Any) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
     if target is None and can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json):
@@ -259,6 +291,10 @@ def add_host(session: Session, /, target: str | None, unattended: bool, **select
     session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
 
 
+for migration_command in host_migration.COMMANDS:
+    group.add_command(migration_command)
+
+
 @group.command("targets", examples="acme-manager host targets\nacme-manager host targets synology")
 @search_argument
 @click.pass_obj
@@ -277,7 +313,7 @@ def list_install_commands(session: Session, limit: int | None) -> None:
     """List the install commands that can still be used."""
     columns: Columns = {
         "ID": "id",
-        "Certificate": lambda command: format_id(command["certificate_id"]),
+        "Certificate": lambda command: format_id(command["certificate_id"]) or "proposed by the host",
         "Created by": lambda command: command["origin"]["creator"],
         "Expires": lambda command: format_relative_time(command["expires_at"]),
     }
@@ -294,7 +330,8 @@ def cancel_install_command(session: Session, command_id: str) -> None:
     if session.is_dry_run:
         commands = session.admin_client.get_all("/enrollments")
         command = require_listed(commands, "id", command_id, f"there is no usable install command {command_id}")
-        end_if_dry_run(session, f"Cancel the install command {command_id} for {format_id(command['certificate_id'])}")
+        purpose = format_id(command["certificate_id"]) or "a new host"
+        end_if_dry_run(session, f"Cancel the install command {command_id} for {purpose}")
     session.admin_client.delete(build_path("enrollments", command_id))
     session.print_result({"id": command_id}, "Cancelled the install command.")
 

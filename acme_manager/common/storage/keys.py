@@ -182,6 +182,7 @@ PENDING_CSR = RecordKind("csrs/{certificate}", OnRestore.REVIEW)
 PRIVATE_CA = RecordKind("house-ca", OnRestore.RECOVER)  # the private CA in embedded storage, with its keys
 # A certificate that any private CA has revoked:
 PRIVATE_CA_REVOKED = RecordKind("house-ca-revoked/{serial}", OnRestore.MERGE)
+HOST_MIGRATION = RecordKind("host-migrations/{id}", OnRestore.ERASE)  # lets a host get the confirmed certificates
 IDENTITY = RecordKind("identity", OnRestore.OMIT)  # distinguishes this storage from any other
 INVITATION = RecordKind("invitations/{id}", OnRestore.ERASE)  # the encrypted data that a joining node needs
 # All stored issuers and DNS credentials, with their secrets:

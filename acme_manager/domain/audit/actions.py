@@ -221,9 +221,26 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.lock_out": AuditActionDescription(
         "Locked a host out", "owner and name of the host", "the reason, and what is revoked"
     ),
-    "host.invite": AuditActionDescription("Created an enrollment token", "the certificate to install"),
+    "host.invite": AuditActionDescription(
+        "Created an enrollment token", "the certificate to install, or the owner of a new host"
+    ),
     "host.cancel_invitation": AuditActionDescription(
         "Cancelled an install command", "the certificate to install", "who created the command"
+    ),
+    "host.propose": AuditActionDescription(
+        "Proposed the certificates of a host", "name of the host", "the migration's ID, the issuer and the names"
+    ),
+    "host.confirm": AuditActionDescription(
+        "Confirmed the migration of a host", "name of the host", "the migration's ID, the issuer and the names"
+    ),
+    "host.decline": AuditActionDescription(
+        "Declined the migration of a host", "name of the host", "the migration's ID"
+    ),
+    "host.order": AuditActionDescription(
+        "Requested the confirmed certificates of a host", "name of the host", "the primary names"
+    ),
+    "host.migrate": AuditActionDescription(
+        "Reported the results of a migration", "name of the host", "the result for each certificate"
     ),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
     "checklist.change": AuditActionDescription(

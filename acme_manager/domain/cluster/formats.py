@@ -127,6 +127,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | certificates in host reports can have `not_after`; older nodes ignore the field, and estimate the expiry |
 | 35 | host reports identify their machine; older leaders would put two machines with one name back into one row |
 | 35 | endpoints can be automatic; older leaders would treat such an endpoint as a manual endpoint |
+| 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
 """
 
 from __future__ import annotations
@@ -222,6 +223,7 @@ CONFIRMED_ADDRESSES = 34
 DEMOTIONS = 34
 AUTOMATIC_ENDPOINTS = 35
 MACHINE_IDENTIFIERS = 35
+HOST_MIGRATIONS = 35
 NEWEST = 35
 
 RECORD_OWNER = ".acme-manager"

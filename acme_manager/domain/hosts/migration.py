@@ -14,6 +14,7 @@ import msgspec
 MIGRATION_FLAG = "migrate"
 """The flag of `acme-manager-client setup` that the install script sets for a command without a certificate."""
 MAX_PROPOSED_CERTIFICATES = 100
+MAX_PROPOSED_NAMES = 1000
 MAX_PROPOSAL_BYTES = 128 * 1024
 MAX_MIGRATION_TEXT_CHARACTERS = 1000  # the server truncates longer texts
 MIN_MIGRATION_SECRET_CHARACTERS = 32
@@ -91,11 +92,13 @@ class ProposalParams:
     """An enrollment token (`code`), and the `proposal` of a `host`. Without a proposal, nothing is changed.
 
     `secret` is a random text of at least 32 characters, which authenticates the host's later requests.
+    `machine_id` is as in the host's reports.
     """
 
     code: str = attrs.field(default="", repr=False)
     secret: str = attrs.field(default="", repr=False)
     host: str = ""
+    machine_id: str = ""
     proposal: HostProposal | None = None
 
 

@@ -42,7 +42,7 @@ from acme_manager.server.api.cluster import ring, system, workers
 from acme_manager.server.api.cluster import status as cluster_status
 from acme_manager.server.api.endpoints import agent_checks
 from acme_manager.server.api.endpoints import management as endpoint_management
-from acme_manager.server.api.hosts import agents, management, targets
+from acme_manager.server.api.hosts import agents, management, migrating_agents, migrations, targets
 from acme_manager.server.api.private_ca import administration, crls
 
 API_BLUEPRINTS = (
@@ -66,6 +66,7 @@ API_BLUEPRINTS = (
     agents.routes,
     management.routes,
     management.enrollment_routes,
+    migrations.routes,
     targets.routes,
     discovery.routes,
     endpoint_management.routes,
@@ -76,6 +77,7 @@ API_BLUEPRINTS = (
     bulk_operations.cleanup_routes,
     ring.resync_routes,
     agents.invitation_routes,
+    migrating_agents.routes,
     issuers.routes,
     issuer_settings.routes,
     crls.routes,

@@ -93,6 +93,7 @@ from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.server.services.leader.wiring import LeaderServices
 from acme_manager.server.services.limits.wiring import LimitServices
+from acme_manager.server.services.migrations.wiring import MigrationServices, build_migration_services
 from acme_manager.server.services.node_checks.wiring import HealthServices, build_health_services
 from acme_manager.server.services.notifications.notifier import Notifier
 from acme_manager.server.services.notifications.receiver_store import ReceiverStore
@@ -144,6 +145,7 @@ class Services:
     hosts: HostServices
     issuer_settings: IssuerSettingsServices
     limits: LimitServices
+    migrations: MigrationServices
     orders: OrderServices
     renewal: RenewalServices
     revocation: RevocationServices
@@ -227,6 +229,7 @@ class _FeatureServices:
     """The optional features."""
 
     bulk: BulkServices
+    migrations: MigrationServices
     queued_requests: ApprovalRequestQueue
     imports: ImportServices
     private_cas: PrivateCaService
@@ -346,6 +349,14 @@ def make_services(
         tlsa=build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
         client_orders=_build_client_orders(deps, core),
         search=build_search_services(deps, core),
+        migrations=build_migration_services(
+            deps,
+            core,
+            administration.access,
+            administration.enrollment,
+            administration.preflight,
+            administration.impact.analyzer,
+        ),
     )
 
     monitoring = _build_monitoring(
@@ -521,6 +532,7 @@ def _collect_services(
         health=monitoring.health,
         hosts=monitoring.hosts,
         limits=core.limits,
+        migrations=features.migrations,
         orders=core.orders,
         renewal=core.renewal,
         revocation=core.revocation,

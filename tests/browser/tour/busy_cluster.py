@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urljoin
 
 from playwright.sync_api import Page
 
@@ -142,10 +142,35 @@ def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("host-acme-target", admin, "host-add?target=simple-acme")
     install = f"host-add?certificate={'/'.join(SHOP.values())}"
     yield Scene("host-install-command", admin, install, submit("Get the install command"))
+    yield Scene("host-migrate", admin, "host-migrate")
+    yield Scene("host-migration", admin, "host-migrate", _receive_proposal)
+    yield Scene("host-migration-confirmed", admin, "host-migrate", _confirm_proposal)
     yield Scene("install-commands", admin, "install-commands")
     yield Scene("host-lock-out", admin, f"host-lock-out?{_HOST}")
     yield Scene("host-lock-out-error", admin, f"host-lock-out?{_HOST}", submit("Lock out host"), status=400)
     yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")
+
+
+def _receive_proposal(page: Page) -> None:
+    """Create an install command, and submit a host's proposal, which the open page then shows."""
+    page.fill("[name=owner]", "web")
+    page.select_option("[name=issuer]", SHOP["issuer"])
+    submit("Get the install command")(page)
+    code = re.search(r"/install/([\w-]+)", page.inner_text("#install-command"))[1]
+    site = {"used_by": ["nginx"], "old_client": "certbot", "key_type": "ec256", "stops": ["certbot's renewal"]}
+    certificates = [
+        {"key": "wiki", "names": ["wiki.example.test", "old-wiki.example.test"], **site},
+        {"key": "forum", "names": ["forum.example.test"], "unselected_reason": "a deploy hook would stop", **site},
+    ]
+    proposal = {"certificates": certificates, "searched": ["/etc", "/usr/local/etc"]}
+    body = {"code": code, "secret": "s" * 32, "host": "web-7", "proposal": proposal}
+    assert page.request.post(urljoin(page.url, "/api/v1/invitation/migration"), data=body).ok
+    wait_for("Migrate the selected certificates")(page)
+
+
+def _confirm_proposal(page: Page) -> None:
+    _receive_proposal(page)
+    submit("Migrate the selected certificates")(page)
 
 
 def _approval_scenes(admin: BrowserUser, owner: BrowserUser) -> Iterator[Scene]:

@@ -37,7 +37,7 @@ _ACCOUNT_COLUMNS: Columns = {
 }
 _INSTALL_COMMAND_COLUMNS: Columns = {
     "ID": "id",
-    "Certificate": lambda command: format_id(command["certificate_id"]),
+    "Certificate": lambda command: format_id(command["certificate_id"]) or "proposed by the host",
     "Expires": lambda command: format_relative_time(command["expires_at"]),
 }
 

@@ -67,7 +67,7 @@ async def complete_request(
     notes = []
     if not params.issuer:
         choices = await _list_choices(viewer, caller)
-        params = attrs.evolve(params, issuer=await _choose_issuer(viewer, _list_names(params), choices))
+        params = attrs.evolve(params, issuer=await choose_issuer(viewer, _list_names(params), choices))
         if params.issuer and len(choices.issuers) > 1:
             notes.append(PreflightResult(check="issuer", ok=None, detail=f"the issuer '{params.issuer}' is used"))
     if params.dns_challenge or params.http_challenge:
@@ -146,7 +146,7 @@ def can_choose_issuer_by_name(issuers: Sequence[IssuerChoice]) -> bool:
     return sum(not issuer.is_private_ca for issuer in issuers) == 1
 
 
-async def _choose_issuer(viewer: Viewer, names: Sequence[str], choices: RequestFormChoices) -> str:
+async def choose_issuer(viewer: Viewer, names: Sequence[str], choices: RequestFormChoices) -> str:
     """Return the default issuer, or the only issuer that suits the names. A guess must not publish internal names."""
     for issuer in choices.issuers:
         if issuer.default or len(choices.issuers) == 1:

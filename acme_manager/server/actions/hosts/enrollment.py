@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from ipaddress import ip_address
 from itertools import islice
@@ -19,6 +20,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.hosts.host_report import (
     HostDeploymentStatus,
@@ -31,12 +33,15 @@ from acme_manager.domain.times import format_approximate_duration, from_unix_mil
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.endpoint import build_install_command, current_server_endpoint
 from acme_manager.server.http_server.requests.request import (
+    build_audit_sender_fields,
     current_request,
     current_services,
     get_throttling_source,
 )
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation
+from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 
 _MAX_SETUP_STATUSES = 10
@@ -79,11 +84,18 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, targe
         viewer.get_acting_token(certificate.owner), certificate
     )
     _validate_target(target, certificate)
-    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
+    creator = describe_creator(viewer)
     code, expires = await current_services().hosts.enrollment.create_enrollment_code(certificate, creator)
     # The default needs no flag, so its command also works with the agents of earlier releases.
     flags = [] if target.id == DEFAULT_TARGET_ID else [f"-{TARGET_FLAG}={target.id}"]
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
+
+
+def describe_creator(viewer: Viewer) -> InstallCommandCreator:
+    """Return the viewer in a form that can be stored, and authorized again later."""
+    login = viewer.login
+    stored_login = replace(login, id="-") if login else None
+    return InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=stored_login)
 
 
 def _validate_target(target: Target, certificate: Certificate) -> None:
@@ -120,9 +132,7 @@ async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]
     await current_services().access.freshness.catch_up_with_storage()  # any node may have created a command
     commands = await current_services().access.install_commands.list_open_commands()
     return [
-        command
-        for command in commands
-        if viewer.can_see_owner(command.certificate.owner) and not command.is_permanently_refused
+        command for command in commands if viewer.can_see_owner(command.owner) and not command.is_permanently_refused
     ]
 
 
@@ -131,11 +141,11 @@ async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
     viewer.require_token_manager(viewer.owner)
     commands = await list_open_install_commands(viewer)
     command = next((command for command in commands if command.id == command_id), None)
-    if command is None or not viewer.can_manage_tokens(command.certificate.owner):
+    if command is None or not viewer.can_manage_tokens(command.owner):
         raise NotFound(f"there is no open install command with this ID. {LEAKED_INSTALL_COMMAND_ADVICE}")
     request = current_request()
-    request.owner = command.certificate.owner
-    request.set_audit_subject(command.certificate)
+    request.owner = command.owner
+    request.set_audit_subject(command.audit_subject)
     request.audit_detail = f"created by {command.origin.creator}"
     await current_services().access.invitations.cancel_invitation(command.id, request.actor_display_name)
 
@@ -218,8 +228,36 @@ def _describe_host_setup(
     )
 
 
+def identify_enrolling_host(name: str, machine_id: str, token: Token | None) -> EnrollingHost:
+    """Return a host that runs an install command, with the other users of its token."""
+    if token is None:
+        return EnrollingHost(name, machine_id=machine_id)
+    users = current_services().hosts.token_users
+    return EnrollingHost(name, token, machine_id, users.list_hosts(token), users.may_be_cloned(token, name, machine_id))
+
+
+def audit_host_token(previous: Token | None, token: Token, creator: InstallCommandCreator | None) -> None:
+    """Record the permissions of an enrolled host. A new token gets its own entry, in the name of its `creator`."""
+    request = current_request()
+    before = {"token": previous.id, **get_token_audit_fields(previous)} if previous else None
+    request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})
+    if creator is None or not creator.actor:  # earlier releases did not record the actor
+        return
+    sender = build_audit_sender_fields(request, current_services().cluster)
+    sender |= {"actor": creator.actor, "purpose": creator.actor_purpose}
+    detail = describe_field_changes(None, get_token_audit_fields(token))
+    current_services().audit.record_action(action="token.create", subject=token, detail=detail, status=201, **sender)
+
+
 async def find_invitation(invitation_id: str) -> Invitation:
-    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors.
+    """Return an invitation. Raises NotFound, RateLimited after too many wrong codes, and storage errors."""
+    with throttling_wrong_codes(invitation_id):
+        return await current_services().access.invitations.get_invitation(invitation_id)
+
+
+@contextmanager
+def throttling_wrong_codes(invitation_id: str) -> Iterator[None]:
+    """Count a NotFound from the block as a wrong code. Raises RateLimited after too many wrong codes.
 
     A repeated wrong code counts once: hundreds of hosts behind one address may be made from an image that contains it.
     """
@@ -236,7 +274,7 @@ async def find_invitation(invitation_id: str) -> Invitation:
                 wait_seconds,
             )
     try:
-        return await invitations.get_invitation(invitation_id)
+        yield
     except NotFound:
         if not is_repeated:
             invitations.failed_lookups.record_failed_attempt(*source, now)

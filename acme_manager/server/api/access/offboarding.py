@@ -343,7 +343,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
     ]
     commands = [
         ObtainedInstallCommand(
-            id=command.id, certificate_id=command.certificate.key, expires_at=format_rfc3339(command.expires_at)
+            id=command.id, certificate_id=command.certificate_key, expires_at=format_rfc3339(command.expires_at)
         )
         for command in credentials.install_commands
     ]

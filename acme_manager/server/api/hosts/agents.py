@@ -20,7 +20,6 @@ from acme_manager.common.build import format_install_command
 from acme_manager.common.errors import NotFound, Unavailable
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR, INVITATION_ACTOR
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -42,9 +41,10 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import HostParams
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.versions.model import CaKind
 from acme_manager.server.actions.access.permissions import authenticate_api_caller
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
-from acme_manager.server.actions.hosts.enrollment import find_invitation
+from acme_manager.server.actions.hosts.enrollment import audit_host_token, find_invitation, identify_enrolling_host
 from acme_manager.server.api.certificates.ownership import authorize_and_set_request_owner, parse_certificate_lookup
 from acme_manager.server.api.hosts.agent_exchange import build_event_stream_response
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
@@ -68,7 +68,6 @@ from acme_manager.server.http_server.requests.auth import (
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import (
-    build_audit_sender_fields,
     current_request,
     current_services,
     describe_client_address,
@@ -80,13 +79,13 @@ from acme_manager.server.http_server.responses.json import (
     json_response,
     stream_json_list,
 )
-from acme_manager.server.services.access.invitations import Invitation
-from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
+from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 from acme_manager.server.services.hosts.reports.destination_names import choose_name
 from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
+from acme_manager.server.services.issuers.ca_identity import parse_ca_id
 
 routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")
@@ -402,7 +401,7 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
     type, such as `ec256`. `token` is empty if the host keeps its existing API token. `uid` identifies the certificate
-    after a rename.
+    after a rename. `staging` is true if its current version is from a staging CA.
     """
 
     uid: str
@@ -411,6 +410,7 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     certificate: dict[str, str | int | bool]
     token: str
     key_type: str
+    staging: bool
 
 
 @invitation_routes.post("/<id>", endpoint="take_invitation")
@@ -463,7 +463,7 @@ async def enroll_agent() -> Response:
     if existing_token is None:
         request.actor = ENROLLMENT_ACTOR
         request.purpose = build_host_token_purpose(params.host) if params.host else ""
-    if not invitation.is_used:
+    if not (invitation.is_used or invitation.is_for_migration):
         await current_services().certificates.actions.wait_until_current(
             CertificateId.from_key(invitation.sealed_payload)
         )
@@ -474,20 +474,9 @@ async def enroll_agent() -> Response:
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        token_hosts = current_services().hosts.token_users.list_hosts(existing_token) if existing_token else ()
-        token, bearer = await codes.enroll_host(
-            invitation,
-            params.host,
-            existing_token,
-            by=describe_client_address(),
-            token_hosts=token_hosts,
-            is_cloned=existing_token is not None
-            and current_services().hosts.token_users.may_be_cloned(existing_token, params.host, params.machine_id),
-        )
-        before = {"token": existing_token.id, **get_token_audit_fields(existing_token)} if existing_token else None
-        request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})
-        if bearer:
-            _audit_host_token(token, invitation)
+        host = identify_enrolling_host(params.host, params.machine_id, existing_token)
+        token, bearer = await codes.enroll_host(invitation, host, by=describe_client_address())
+        audit_host_token(existing_token, token, InstallCommandCreator.from_invitation(invitation) if bearer else None)
     else:
         request.skip_audit_as_unchanged()
     names = [str(identifier) for identifier in certificate.identifiers]
@@ -495,16 +484,12 @@ async def enroll_agent() -> Response:
     key_type = encryption_to_key_type(certificate.encryption)
     return json_response(
         build_struct_from_attributes(
-            HostEnrollmentResponse, certificate.ref, names=names, certificate=entry, token=bearer, key_type=key_type
+            HostEnrollmentResponse,
+            certificate.ref,
+            names=names,
+            certificate=entry,
+            token=bearer,
+            key_type=key_type,
+            staging=parse_ca_id(certificate.ca, certificate.issuer).kind is CaKind.STAGING,
         )
     )
-
-
-def _audit_host_token(token: Token, invitation: Invitation) -> None:
-    """Record a host's new token in the audit log, attributed to the creator of the install command."""
-    if not invitation.actor:  # an earlier release created the command
-        return
-    sender = build_audit_sender_fields(current_request(), current_services().cluster)
-    sender |= {"actor": invitation.actor, "purpose": invitation.actor_purpose}
-    detail = describe_field_changes(None, get_token_audit_fields(token))
-    current_services().audit.record_action(action="token.create", subject=token, detail=detail, status=201, **sender)

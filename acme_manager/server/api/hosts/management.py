@@ -403,7 +403,10 @@ async def create_enrollment_token() -> Response:
 
 
 class OpenEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An install command that can still be used. `certificate_id` is the certificate whose key the command installs."""
+    """An install command that can still be used.
+
+    `certificate_id` is the certificate whose key the command installs; empty for a host migration.
+    """
 
     id: str
     owner: str
@@ -420,8 +423,8 @@ async def list_open_enrollments() -> Response:
     def to_response(command: OpenInstallCommand) -> OpenEnrollmentResponse:
         return OpenEnrollmentResponse(
             id=command.id,
-            owner=command.certificate.owner,
-            certificate_id=command.certificate.key,
+            owner=command.owner,
+            certificate_id=command.certificate_key,
             origin=command.origin,
             expires_at=format_rfc3339(command.expires_at),
         )

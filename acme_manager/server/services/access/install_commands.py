@@ -15,8 +15,12 @@ from msgspec.structs import replace
 from acme_manager.common.errors import AccessDenied, Conflict, NotFound
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit.subjects import AuditSubject, build_owned_subject
 from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.services.access.invitations import TEAM_FIELD, Invitation, InvitationStore
 from acme_manager.server.services.access.sessions.service import WebSessions
 
@@ -27,6 +31,18 @@ class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
     actor: str
     actor_purpose: str = ""
     login: LoginSession | None = None  # the credential that has to be valid when the command is used
+
+    @classmethod
+    def from_invitation(cls, invitation: Invitation) -> InstallCommandCreator:
+        """Return who created an install command."""
+        return cls(actor=invitation.actor, actor_purpose=invitation.actor_purpose, login=_parse_login(invitation))
+
+    @property
+    def origin(self) -> CredentialOrigin:
+        """The origin of what the creator grants. Earlier releases did not record the role."""
+        if self.login is None or self.login.admin:
+            return CredentialOrigin.for_administrator(self.actor, self.actor_purpose)
+        return CredentialOrigin.for_member(self.login.name, self.login.owner)
 
     def to_record_fields(self) -> dict[str, str]:
         """Return the fields for the invitation's record."""
@@ -42,10 +58,26 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
     """An install command that has not been used, cancelled or expired."""
 
     id: str
-    certificate: CertificateId
+    owner: str
+    certificate: CertificateId | None  # None if the host proposes its certificates
     origin: CredentialOrigin
     expires_at: datetime
     is_permanently_refused: bool
+
+    @property
+    def certificate_key(self) -> str:
+        """The key of the certificate; empty if the command has none."""
+        return self.certificate.key if self.certificate else ""
+
+    @property
+    def title(self) -> str:
+        """What the command installs."""
+        return self.certificate_key or "the sites of a new host"
+
+    @property
+    def audit_subject(self) -> AuditSubject:
+        """The subject of the command's audit entries."""
+        return self.certificate or build_new_host_subject(self.owner)
 
     @property
     def sort_key(self) -> SortKey:
@@ -53,12 +85,9 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
         return -self.expires_at.timestamp(), self.id
 
 
-def get_invitation_origin(invitation: Invitation) -> CredentialOrigin:
-    """Return who created an install command. Earlier releases did not record the role."""
-    login = _parse_login(invitation)
-    if login is None or login.admin:
-        return CredentialOrigin.for_administrator(invitation.actor, invitation.actor_purpose)
-    return CredentialOrigin.for_member(login.name, login.owner)
+def build_new_host_subject(owner: str) -> Ref:
+    """Return the audit subject of an install command that has neither a certificate nor a host yet."""
+    return build_owned_subject(ObjectKind.HOST, owner, "(new host)")
 
 
 def _parse_login(invitation: Invitation) -> LoginSession | None:
@@ -82,6 +111,26 @@ class InstallCommands:
                 "changed: create a new install command"
             )
 
+    def get_acting_token(self, person: InstallCommandCreator, owner: str) -> Token:
+        """Return the current rights of a person who has confirmed a host's certificates. Raises AccessDenied."""
+        login = person.login
+        if login is None or not self._may_enroll_hosts(login):
+            raise AccessDenied(
+                "the confirmation no longer holds, because the permissions of the person who confirmed were removed "
+                "or changed: create a new install command"
+            )
+        if login.admin:
+            return build_administrator_token(owner, person.origin.creator)
+        grant = self.sessions.get_granted_owners(login)[owner]
+        return Token(
+            id=person.actor,
+            token_hash="-",  # noqa: S106 the token has no secret
+            username=owner,
+            scope=grant.scope,
+            domains=grant.names,
+            limits_reading=True,
+        )
+
     def _may_enroll_hosts(self, login: LoginSession) -> bool:
         return self.sessions.is_credential_still_valid(login) and (login.admin or self.sessions.is_team_member(login))
 
@@ -98,8 +147,9 @@ class InstallCommands:
         commands = [
             OpenInstallCommand(
                 id=invitation.id,
-                certificate=CertificateId.from_key(invitation.sealed_payload),
-                origin=get_invitation_origin(invitation),
+                owner=invitation.sealed_payload.partition("/")[0],
+                certificate=None if invitation.is_for_migration else CertificateId.from_key(invitation.sealed_payload),
+                origin=InstallCommandCreator.from_invitation(invitation).origin,
                 expires_at=datetime.fromisoformat(invitation.record["expires"]),
                 is_permanently_refused=self._is_permanently_refused(invitation),
             )
@@ -110,7 +160,7 @@ class InstallCommands:
 
     async def list_ids_of_owner(self, owner: str) -> list[str]:
         """Return the IDs of the open commands for an owner's certificates."""
-        return [command.id for command in await self.list_open_commands() if command.certificate.owner == owner]
+        return [command.id for command in await self.list_open_commands() if command.owner == owner]
 
     async def cancel_commands_of_owner(self, owner: str, by: str) -> None:
         """Cancel the open commands for an owner's certificates."""

@@ -29,6 +29,7 @@ from acme_manager.domain.times import format_rfc3339
 
 INVITATION_LIFETIME = timedelta(hours=1)
 TEAM_FIELD = "team"  # of an install command that a team member has created; earlier releases did not record it
+MIGRATION_FIELD = "migration"  # of an install command without a certificate, whose payload is only the owner
 # Not a lockout, which needs a report that the host may never send. The token goes first, because it can read a new key.
 LEAKED_INSTALL_COMMAND_ADVICE = (
     "If an unknown host has used the install command, revoke that host's token on the Tokens page, and then replace "
@@ -38,7 +39,7 @@ LEAKED_INSTALL_COMMAND_ADVICE = (
 _MISSING_ID_CACHE_SECONDS = 60.0
 _MAX_CACHED_MISSING_IDS = 1000
 _MAX_CONCURRENT_READS = 8
-_INVITATION_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
+INVITATION_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -72,6 +73,11 @@ class Invitation(msgspec.Struct, frozen=True):
     def is_for_host(self) -> bool:
         """Whether the invitation is an install command, and not the invitation of a node."""
         return bool(self.actor)
+
+    @property
+    def is_for_migration(self) -> bool:
+        """Whether the invitation is an install command without a certificate."""
+        return MIGRATION_FIELD in self.record
 
     @property
     def is_cancelled(self) -> bool:
@@ -171,7 +177,7 @@ class InvitationStore:
         """Return an invitation, even if it was used. Raises NotFound and storage errors."""
         key = (
             keys.INVITATION.build_path(self.prefix, invitation_id)
-            if _INVITATION_ID_PATTERN.fullmatch(invitation_id) and not self.missing_ids.get(invitation_id)
+            if INVITATION_ID_PATTERN.fullmatch(invitation_id) and not self.missing_ids.get(invitation_id)
             else ""
         )
         stored = await self.storage.get_consistent(key) if key else None

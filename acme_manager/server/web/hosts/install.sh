@@ -1,15 +1,25 @@
 # Installs the ACME Manager agent, then runs `acme-manager-client setup`, which asks before it changes anything.
 # Pass flags to setup after `sudo sh -s --`. Without a terminal, pass -yes.
-# The server also sets these variables: code and web_server.
+# The server also sets these variables: code, web_server and migrate.
 
 knows_target() {
   acme-manager-client setup -help 2>/dev/null | grep -A 1 '^  -target ' | grep -qF -e " $target," -e " $target."
 }
 
+lacks_feature() { # sets lack and remedy
+  if [ -n "$migrate" ]; then
+    lack="can't migrate a host" remedy="Create an install command for an existing certificate"
+    ! acme-manager-client setup -help 2>/dev/null | grep -qE '^  -migrate([[:space:]]|$)'
+  else
+    lack="has no target '$target'" remedy="Check the target's spelling"
+    [ -n "$target" ] && ! knows_target
+  fi
+}
+
 require_newer_package() {
   installed=$(installed_version)
   if [ -z "$installed" ] || [ -z "$file" ] || ! is_older "$installed" "$version"; then
-    fail "This host's agent has no target '$target', and the server has no package that upgrades this agent. Nothing was changed. Check the target's spelling, or upgrade the agent: $url/ui/manual/operations/upgrade.html#upgrade-agents"
+    fail "This host's agent $lack, and the server has no package that upgrades this agent. Nothing was changed. $remedy, or upgrade the agent: $url/ui/manual/operations/upgrade.html#upgrade-agents"
   fi
 }
 
@@ -27,13 +37,13 @@ main() {
   elif ! acme-manager-client -help 2>/dev/null | grep -q '^  setup '; then
     require_package
     install_package
-  elif [ -n "$target" ] && ! knows_target; then
+  elif lacks_feature; then
     require_newer_package
     if [ -n "$dry_run" ]; then
       echo "The agent would be upgraded from $installed to $version, and would then plan the setup. Nothing was changed."
       return
     fi
-    echo "The agent $installed has no target '$target', and is upgraded to $version." >&2
+    echo "The agent $installed $lack, and is upgraded to $version." >&2
     install_package
   elif [ -n "$file" ]; then
     installed=$(installed_version)
@@ -43,6 +53,10 @@ main() {
   fi
   [ -z "$client_cert" ] || set -- -client.tls-cert-file="$client_cert" -client.tls-key-file="$client_key" "$@"
   [ -z "$web_server" ] || [ "${target:-web-server}" != web-server ] || set -- -web-server="$web_server" "$@"
+  if [ -n "$migrate" ]; then
+    ! lacks_feature || fail "The agent from this server's packages $lack. Upgrade acme-manager-client-packages on the server, and run the command again."
+    set -- -migrate "$@"
+  fi
   export ACME_MANAGER_CODE="$code"
   acme-manager-client setup -server="$url" -pinned-key="$pin" "$@"
 }

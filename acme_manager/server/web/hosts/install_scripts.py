@@ -14,7 +14,8 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
-from acme_manager.server.actions.hosts.enrollment import find_invitation
+from acme_manager.server.actions.hosts.enrollment import find_invitation, throttling_wrong_codes
+from acme_manager.server.actions.hosts.migrations import require_usable_command
 from acme_manager.server.http_server.endpoint import ServerEndpoint, require_script_endpoint
 from acme_manager.server.http_server.openapi import Text, describe_route
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -29,16 +30,21 @@ async def script(code: str) -> Response:
     """Get the script that sets up a host.
 
     For `curl … | sudo sh`, with an enrollment token from the UI's "Add a host" page. If the token is invalid, used or
-    expired, the response is a script that prints the reason and exits with status 1.
+    expired, the response is a script that prints the reason and exits with status 1. The script of a host migration
+    stays available, so that the same host can continue.
     """
     current_request().credentials = (code,)
     try:
         endpoint = require_script_endpoint()
-        certificate = current_services().hosts.enrollment.get_invited_certificate(
-            await find_invitation(InvitationCode.parse(code).host_id)
-        )
+        invitation_id = InvitationCode.parse(code).host_id
+        with throttling_wrong_codes(invitation_id):
+            migration = await current_services().migrations.store.find(invitation_id)
+        if migration is not None:
+            await require_usable_command(migration)
+            return await _render_shell_script("install.sh", endpoint, code=code, web_server="", migrate="1")
+        certificate = current_services().hosts.enrollment.get_invited_certificate(await find_invitation(invitation_id))
         web_server = "none" if await is_client_only_certificate(certificate) else ""
-        return await _render_shell_script("install.sh", endpoint, code=code, web_server=web_server)
+        return await _render_shell_script("install.sh", endpoint, code=code, web_server=web_server, migrate="")
     except AcmeManagerError as error:
         return _render_error_script(error)
 

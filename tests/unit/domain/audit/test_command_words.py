@@ -23,6 +23,7 @@ COMMANDS_WITHOUT_OWN_ACTION = {
     "health",
     "help",
     "host install-commands",
+    "host migrations",
     "host targets",
     "host upgrade",
     "issuer download",

@@ -48,6 +48,7 @@ from acme_manager.server.acme_server.eab_key_id import EabKeyId
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.server.services.imports.uploads import UploadedFile
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
@@ -71,6 +72,7 @@ from tests.unit.server.acme_server.harness import (
     open_acme_test_server,
 )
 from tests.unit.server.api.audit.helpers import audited
+from tests.unit.server.api.hosts.migrating_host import MigratingHost, propose
 from tests.unit.server.services.audit.sample_entries import plant_entry
 from tests.unit.server.services.harness import NOW, MovableClock, certificate_params
 
@@ -310,7 +312,7 @@ async def _populate(scene: Scene) -> None:
         scene.certificate, InstallCommandCreator(actor="API key")
     )
     invitation = await services.access.invitations.get_invitation(code.host_id)
-    host_token, bearer = await services.hosts.enrollment.enroll_host(invitation, HOST, None, by="the test")
+    host_token, bearer = await services.hosts.enrollment.enroll_host(invitation, EnrollingHost(HOST), by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
     _report(scene, sender=host_token.id)
 
@@ -465,6 +467,26 @@ async def given_loaded_reports(scene: Scene) -> None:
 async def given_legacy_token(scene: Scene) -> None:
     """A restricted token of the first release, which still sees all certificates of its owner."""
     await scene.services.access.tokens._update_token_fields(scene.values["token"], limits_reading=False)
+
+
+async def given_migration_command(scene: Scene) -> MigratingHost:
+    scene.services.dns_solvers.lookup = MemoryLookup({f"{DOMAIN} A": ["192.0.2.1"]})
+    headers = {"X-API-Key": _API_KEYS[Principal.ADMINISTRATOR]}
+    host = await MigratingHost.create(scene.acme_test_server.http, headers, owner="shop")
+    scene.values |= {"code": host.code, "migration": host.id, "migration_secret": host.secret}
+    return host
+
+
+async def given_proposal(scene: Scene) -> MigratingHost:
+    host = await given_migration_command(scene)
+    await host.submit(propose(DOMAIN), propose(DOMAIN, key="second"))
+    return host
+
+
+async def given_confirmed_migration(scene: Scene) -> None:
+    host = await given_proposal(scene)
+    await host.decide("confirm", keys=[DOMAIN, "second"])
+    await host.order(DOMAIN)
 
 
 async def given_install_code(scene: Scene) -> None:

@@ -16,9 +16,18 @@ from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
 from tests.unit.domain.discovery.samples import make_certificate, pem
-from tests.unit.server.access.harness import DOMAIN, HOST, STORED_DNS_CREDENTIALS, STORED_ISSUER, Scene, given_restore
+from tests.unit.server.access.harness import (
+    DOMAIN,
+    HOST,
+    STORED_DNS_CREDENTIALS,
+    STORED_ISSUER,
+    Scene,
+    given_proposal,
+    given_restore,
+)
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import certificate_params
@@ -112,6 +121,10 @@ async def add_installed_certificate(scene: Scene, name: str) -> str:
     return name
 
 
+async def add_migration(scene: Scene, _name: str) -> str:
+    return (await given_proposal(scene)).id
+
+
 async def add_enrollment(scene: Scene, _name: str) -> str:
     code, _ = await scene.services.hosts.enrollment.create_enrollment_code(
         scene.certificate, InstallCommandCreator(actor="API key")
@@ -121,7 +134,7 @@ async def add_enrollment(scene: Scene, _name: str) -> str:
 
 async def add_unreported_host(scene: Scene, name: str) -> str:
     invitation = await scene.services.access.invitations.get_invitation(await add_enrollment(scene, name))
-    token, _ = await scene.services.hosts.enrollment.enroll_host(invitation, name, None, by="the test")
+    token, _ = await scene.services.hosts.enrollment.enroll_host(invitation, EnrollingHost(name), by="the test")
     return token.id
 
 

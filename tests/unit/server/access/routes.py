@@ -307,6 +307,56 @@ HOST_API = (
         given=harness.given_install_code,
     ),
     Route("GET /api/v1/enrollments/progress", OVERSEERS, query=OF_SHOP, shows=HOST),
+    Route("POST /api/v1/migrations", ADMINISTRATOR, json={"owner": "shop", "issuer": "test"}),
+    Route("GET /api/v1/migrations", OVERSEERS, given=harness.given_proposal),
+    Route(
+        "GET /api/v1/migrations/<id>", OVERSEERS, path="/api/v1/migrations/{migration}", given=harness.given_proposal
+    ),
+    Route(
+        "POST /api/v1/migrations/<id>/confirm",
+        ADMINISTRATOR,
+        path="/api/v1/migrations/{migration}/confirm",
+        json={"keys": [DOMAIN]},
+        given=harness.given_proposal,
+    ),
+    Route(
+        "POST /api/v1/migrations/<id>/decline",
+        ADMINISTRATOR,
+        path="/api/v1/migrations/{migration}/decline",
+        given=harness.given_proposal,
+    ),
+    # The code is the credential of a migrating host, and later the secret. A token adds no rights.
+    Route(
+        "POST /api/v1/invitation/migration",
+        ~(ACME_ACCOUNTS | Principal.REPORT_TOKEN | VIEW),
+        json={"code": "{code}"},
+        given=harness.given_proposal,
+        changes=False,
+        discloses=True,
+    ),
+    *(
+        Route(
+            f"POST /api/v1/invitation/migration/{step}",
+            allowed,
+            json={"id": "{migration}", "secret": "{migration_secret}", **body},
+            given=harness.given_confirmed_migration,
+            changes=step != "status",
+            discloses=True,
+        )
+        for step, allowed, body in [
+            ("status", EVERYBODY, {}),
+            ("orders", EVERYBODY, {"keys": ["second"]}),
+            ("results", EVERYBODY, {"results": [{"key": DOMAIN, "outcome": "migrated"}]}),
+        ]
+    ),
+    Route(
+        "POST /api/v1/invitation/migration/token",
+        ~EVERYBODY,
+        json={"id": "{migration}", "secret": "another secret"},
+        given=harness.given_confirmed_migration,
+        changes=False,
+        refused_with=429,
+    ),
     Route("GET /api/v1/targets", OVERSEERS),
     Route("GET /api/v1/targets/setup", OVERSEERS, query=OF_SHOP),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),
@@ -785,6 +835,18 @@ HOST_PAGES = (
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
+    Route("GET /ui/host-migrate", MANAGERS | Principal.OTHER_MEMBER),
+    Route("POST /ui/host-migrate", MANAGERS, form={"owner": "shop", "issuer": "test"}),
+    Route(
+        "GET /ui/host-migration",
+        MANAGERS | Principal.AUDITOR,
+        query={"id": "{migration}"},
+        given=harness.given_proposal,
+    ),
+    Route(
+        "POST /ui/host-migration", MANAGERS, form={"id": "{migration}", "keys": DOMAIN}, given=harness.given_proposal
+    ),
+    Route("POST /ui/host-migration-decline", MANAGERS, form={"id": "{migration}"}, given=harness.given_proposal),
     Route("GET /ui/install-commands", MANAGERS | Principal.AUDITOR, given=harness.given_install_code, shows=DOMAIN),
     Route("POST /ui/install-command-cancel", MANAGERS, form={"id": "{command}"}, given=harness.given_install_code),
     Route("GET /ui/host-lock-out", MANAGERS, query=HOST_OF_SHOP),

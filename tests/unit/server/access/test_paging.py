@@ -64,6 +64,7 @@ ROW_KINDS = {
     "unreported hosts": RowKind(
         rows.add_unreported_host, rows.remove_token, ["hosts/unreported", "hosts/tokens-without-host"]
     ),
+    "migrations": RowKind(rows.add_migration, None, ["migrations"], []),
     "enrollments": RowKind(rows.add_enrollment, None, ["enrollments"], ["install-commands"]),
     "users": RowKind(rows.add_offboarded_user, None, ["users/offboarded"], ["offboarding"]),
     "receivers": RowKind(rows.add_receiver, None, ["receivers"]),

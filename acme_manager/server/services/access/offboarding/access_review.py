@@ -242,7 +242,7 @@ class AccessReviewer:
         credentials = await self._collect_credentials(
             tokens,
             await self._find_accounts(Relation.ACCOUNT_OF_TEAM, owner),
-            [command for command in commands if command.certificate.owner == owner],
+            [command for command in commands if command.owner == owner],
         )
         everything = [CertificateAccessFilter(owner)]
         token_ids = {token.id for token in tokens}

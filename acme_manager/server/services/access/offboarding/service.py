@@ -289,7 +289,7 @@ class Offboarding:
         for command in credentials.install_commands:
             with suppress(NotFound, Conflict):  # the command has just expired, or a host's token is on its way
                 await self.invitations.cancel_invitation(command.id, request.successor.creator)
-                record("host.cancel_invitation", command.certificate, command.certificate.owner)
+                record("host.cancel_invitation", command.audit_subject, command.owner)
                 result.ended.append(command.id)
         for account in credentials.accounts:
             if account.id not in kept_ids:

@@ -249,14 +249,16 @@ class Tokens:
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def grant_certificate(self, token_id: str, certificate: Certificate, origin: CredentialOrigin) -> Token:
-        """Give a host's token access to the certificate of `origin`'s install command, and return the updated token.
+    async def grant_certificates(
+        self, token_id: str, certificates: Sequence[Certificate], origin: CredentialOrigin
+    ) -> Token:
+        """Give a host's token access to the certificates of `origin`'s install command, and return the token.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            names, issuers = build_token_patterns(certificate)
+            names, issuers = build_token_patterns(*certificates)
             if self.support.cluster_supports_format(formats.OFFBOARDED_USERS):
                 enrolled_by = _merge_unique(token.provenance.enrolled_by, (origin.creator,))
                 token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
@@ -264,23 +266,23 @@ class Tokens:
             if is_requesting and self.support.cluster_supports_format(formats.TOKEN_INSTALLS):
                 token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
             if token.has_read_only_bindings:
-                token = token.with_added_bindings([CertificateBinding.for_certificate(certificate)])
+                token = token.with_added_bindings(map(CertificateBinding.for_certificate, certificates))
             else:
                 domains = _merge_unique(token.domains, names)
                 token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))
             if token.has_copied_patterns:  # a token of an earlier release matches by name until it is bound
-                token = token.with_added_certificates([certificate.ref])
+                token = token.with_added_certificates(certificate.ref for certificate in certificates)
             await self._writer.update_keeping_secret(token, version)
             return token
 
     async def change_keeping_secret(self, token_id: str, change: Callable[[Token], Token]) -> None:
-        """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificate`."""
+        """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificates`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             await self._writer.update_keeping_secret(change(token), version)
 
     async def hand_over_keeping_secret(self, token_id: str, person: Person, successor: CredentialOrigin) -> None:
-        """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificate`."""
+        """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificates`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             enrolled_by = (
@@ -490,13 +492,14 @@ class Tokens:
         raise NotAuthenticated("API Key not valid")
 
 
-def build_token_patterns(certificate: Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the name and issuer patterns for a token that may access one certificate.
+def build_token_patterns(*certificates: Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the name and issuer patterns for a token that may access these certificates.
 
     Wildcards are escaped, so the patterns match no other names below a wildcard.
     """
-    names = tuple(str(identifier).replace("*", "[*]") for identifier in certificate.identifiers)
-    return names, (certificate.issuer,)
+    names = (str(name).replace("*", "[*]") for certificate in certificates for name in certificate.identifiers)
+    issuers = (certificate.issuer for certificate in certificates)
+    return tuple(dict.fromkeys(names)), tuple(dict.fromkeys(issuers))
 
 
 def _merge_unique(existing: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:

@@ -7,8 +7,8 @@ storage key, which is not secret: the token is created only when the code is red
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
 from itertools import islice, takewhile
@@ -34,7 +34,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
@@ -45,7 +45,6 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.services.access.install_commands import (
     InstallCommandCreator,
     InstallCommands,
-    get_invitation_origin,
 )
 from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation, InvitationStore
 from acme_manager.server.services.access.tokens.installs import find_bound_certificate
@@ -60,6 +59,31 @@ _NAMES_FIELD = "names_digest"
 _UID_FIELD = "certificate_uid"
 _ISSUER_FIELD = "certificate_issuer"
 _MAX_ERROR_CHARACTERS = 500  # of an enrollment error that a host reports
+
+
+@attrs.frozen
+class EnrollingHost:
+    """A host that runs an install command, with any token that its agent already has.
+
+    `token_hosts` have reported with that token. If `is_cloned`, another machine may use the token.
+    """
+
+    name: str
+    token: Token | None = None
+    machine_id: str = ""
+    token_hosts: Collection[str] = ()
+    is_cloned: bool = False
+
+    def needs_new_token(self, owner: str) -> bool:
+        """Return True without a token, and for a clone whose token allows only what install commands can grant."""
+        if self.token is None:
+            return True
+        only_installs = self.token.has_copied_patterns and set(self.token.scope) == {Scope.READ}
+        return self.is_cloned and self.token.rules.is_enrolled and only_installs and self.token.username == owner
+
+    def can_read(self, certificate: Certificate) -> bool:
+        """Return True if the host's existing token covers a certificate."""
+        return self.token is not None and self.token.read_access.covers(certificate)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -106,6 +130,11 @@ class HostEnrollment:
 
     def get_invited_certificate(self, invitation: Invitation) -> Certificate:
         """Return the certificate that a code is for. Raises Conflict if the code was used, AccessDenied, NotFound."""
+        if invitation.is_for_migration:
+            raise Conflict(
+                "this install command has no certificate, and needs `acme-manager-client setup -migrate`: run the "
+                "complete install command, which upgrades an older agent"
+            )
         try:
             key = invitation.sealed_payload
         except Conflict as error:
@@ -132,52 +161,60 @@ class HostEnrollment:
             )
         return certificate
 
-    async def enroll_host(
-        self,
-        invitation: Invitation,
-        host: str,
-        current_token: Token | None,
-        *,
-        by: str,
-        token_hosts: Collection[str] = (),
-        is_cloned: bool = False,
-    ) -> tuple[Token, str]:
+    async def enroll_host(self, invitation: Invitation, host: EnrollingHost, *, by: str) -> tuple[Token, str]:
         """Redeem an enrollment code, and return the host's token and its new bearer value.
 
-        `token_hosts` are the hosts that have reported with `current_token`. If `is_cloned`, another machine may use
-        that token: the host then gets its own token for the same certificates, and the copied token stays unchanged.
-        The bearer value is empty if the host keeps its `current_token`. Raises Conflict if the code was used or the
-        current token can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
+        The bearer value is empty if the host keeps its token. Raises Conflict if the code was used or the host's token
+        can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
         """
         certificate = self.get_invited_certificate(invitation)
-        purpose = build_host_token_purpose(host)
-        by = f"{by}, by '{host}'"
-        if current_token is None or (is_cloned and _is_replaceable(current_token, certificate)):
-            names, issuers = build_token_patterns(certificate)
-            params = TokenParams(
-                username=certificate.owner,
-                purpose=purpose,
-                scope=(Scope.READ,),
-                domains=names,
-                issuers=issuers,
-                machine=MachineKind.AGENT,
-            )
-            origin = get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}")
-            token, bearer = await self.tokens.create_token(
-                self.tokens.lifetimes.apply_machine_lifetime(params, origin),
-                (certificate.ref,),
-                origin=origin,
-                host=host,
-            )
-            try:
-                if current_token is not None:
-                    token = await self._copy_grants(current_token, token)
+        origin = InstallCommandCreator.from_invitation(invitation).origin
+        by = f"{by}, by '{host.name}'"
+        if host.token is None or host.needs_new_token(certificate.owner):
+            async with self.creating_host_token(host, [certificate], origin, invitation.id) as (token, bearer):
                 # Redeem the invitation last, so that the code can be used again after a failure.
                 await self.invitations.redeem_invitation(invitation, by)
-            except AcmeManagerError:
-                await self.tokens.revoke_token(token.id)  # noqa: ASYNC120 nobody has its secret
-                raise
             return token, bearer
+        needs_grant = self.needs_grant(host, certificate)
+        await self.invitations.redeem_invitation(invitation, by)
+        if not needs_grant:
+            return host.token, ""
+        self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
+        return await self.tokens.grant_certificates(host.token.id, [certificate], origin), ""
+
+    @asynccontextmanager
+    async def creating_host_token(
+        self, host: EnrollingHost, certificates: Sequence[Certificate], origin: CredentialOrigin, command_id: str
+    ) -> AsyncIterator[tuple[Token, str]]:
+        """Yield a new token for one or more certificates, and its bearer value. An error revokes the token."""
+        names, issuers = build_token_patterns(*certificates)
+        params = TokenParams(
+            username=certificates[0].owner,
+            purpose=build_host_token_purpose(host.name),
+            scope=(Scope.READ,),
+            domains=names,
+            issuers=issuers,
+            machine=MachineKind.AGENT,
+        )
+        origin = origin.with_parent(f"{INSTALL_COMMAND_PARENT} {command_id}")
+        token, bearer = await self.tokens.create_token(
+            self.tokens.lifetimes.apply_machine_lifetime(params, origin),
+            tuple(certificate.ref for certificate in certificates),
+            origin=origin,
+            host=host.name,
+        )
+        try:
+            if host.token is not None:
+                token = await self._copy_grants(host.token, token)
+            yield token, bearer
+        except AcmeManagerError:
+            await self.tokens.revoke_token(token.id)  # noqa: ASYNC120 nobody has its secret
+            raise
+
+    def needs_grant(self, host: EnrollingHost, certificate: Certificate) -> bool:
+        """Return True if a host's existing token has to gain a certificate. Raises Conflict if it must not."""
+        current_token = host.token
+        assert current_token is not None
         if current_token.username != certificate.owner:
             raise Conflict(
                 f"the certificate is owned by '{certificate.owner}', but this host's agent is enrolled for "
@@ -187,8 +224,8 @@ class HostEnrollment:
                 "owner's certificates"
             )
         is_readable = current_token.read_access.covers(certificate)
-        is_own_token = current_token.enrolled_host == host
-        gets_binding = (is_own_token or set(token_hosts) == {host}) and self._can_add_binding(current_token)
+        is_own_token = current_token.enrolled_host == host.name
+        gets_binding = (is_own_token or set(host.token_hosts) == {host.name}) and self._can_add_binding(current_token)
         if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):
             raise Conflict(
                 f"the token of this host's agent ({current_token.id}) may not read this certificate, and other hosts "
@@ -196,19 +233,13 @@ class HostEnrollment:
                 "('acme-manager token create --agent --install ID'), write the token to /etc/acme-manager/token, and "
                 "run the install command again"
             )
-        await self.invitations.redeem_invitation(invitation, by)
-        if not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate)):
-            self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
-            current_token = await self.tokens.grant_certificate(
-                current_token.id, certificate, get_invitation_origin(invitation)
-            )
-        return current_token, ""
+        return not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate))
 
     async def _copy_grants(self, copied_token: Token, new_token: Token) -> Token:
         """Let a clone's new token read the certificates that the clone has installed with the copied token."""
         for certificate in filter(None, map(self.state.certificates.get, copied_token.certificates)):
             if copied_token.read_access.covers(certificate) and not new_token.read_access.covers(certificate):
-                new_token = await self.tokens.grant_certificate(new_token.id, certificate, copied_token.origin)
+                new_token = await self.tokens.grant_certificates(new_token.id, [certificate], copied_token.origin)
         return new_token
 
     def _can_add_binding(self, token: Token) -> bool:
@@ -240,12 +271,6 @@ class HostEnrollment:
             if "sealed" in record and "trouble" in record:
                 return record["host"], record["trouble"]
         return "", ""
-
-
-def _is_replaceable(token: Token, certificate: Certificate) -> bool:
-    """Return True if a host's token allows nothing that an install command for this owner could not grant."""
-    only_installs = token.has_copied_patterns and set(token.scope) == {Scope.READ}
-    return token.rules.is_enrolled and only_installs and token.username == certificate.owner
 
 
 def _digest_names(certificate: Certificate) -> str:

@@ -57,7 +57,7 @@ function copyUserInput(current, next) {
   for (const field of current.querySelectorAll("input[id]")) {
     const counterpart = findCounterpart(field);
     if (!counterpart) continue;
-    if (field.checked) counterpart.checked = true;
+    if (field.checked || field.defaultChecked) counterpart.checked = field.checked;
     if (field.value === field.defaultValue) continue;
     counterpart.value = field.value;
     editedFields.push(counterpart);

@@ -1,0 +1,140 @@
+"""Describes a host migration for the person who decides, in the API and the web UI."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.hosts.migration import MigrationState, OrderState, ProposedCertificate, SwitchOutcome
+from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.services.migrations.record import Migration
+
+_STATUS_LABELS = {
+    OrderState.NOT_ORDERED: "Waiting for the host",
+    OrderState.ORDERING: "Ordering",
+    OrderState.AWAITING_APPROVAL: "Awaiting approval",
+    OrderState.ISSUED: "Deploying",
+    OrderState.FAILED: "Order failed",
+    SwitchOutcome.MIGRATED: "Migrated",
+    SwitchOutcome.MANUAL_STEP: "Manual step needed",
+    SwitchOutcome.NOT_MIGRATED: "Not migrated",
+    SwitchOutcome.UNDONE: "Undone",
+}
+
+
+class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A proposed certificate. `used_by`, `old_client`, `stops` and `unselected_reason` are the host's own claims.
+
+    - `selected`: the default before the confirmation, and the decision afterwards.
+    - `missing_names`: the names that are missing from DNS, and can be dropped.
+    - `obstacle`: why the certificate can't be selected.
+    - `reuses`: the ID of the managed certificate whose existing key the host receives, unless names are dropped.
+    - `certificate_id`: the ID of the issued certificate.
+    - `status`: `order` and `outcome` as a label. `detail` has the reason and the fix.
+    """
+
+    key: str
+    names: tuple[str, ...]
+    key_type: str
+    used_by: tuple[str, ...]
+    old_client: str
+    stops: tuple[str, ...]
+    unselected_reason: str
+    selected: bool
+    missing_names: tuple[str, ...]
+    obstacle: str
+    reuses: str
+    certificate_id: str = ""
+    order: OrderState = OrderState.NOT_ORDERED
+    outcome: SwitchOutcome | None = None
+    status: str = "Not selected"
+    detail: str = ""
+
+
+class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A host migration, which can be continued until `expires_at`.
+
+    - `source`: the address from which the proposal came.
+    - `searched`: where the host has searched for other users of the current certificates' files.
+    - `notes`: other changes that the host will make.
+    - `warnings`: about a staging CA, and about the names that were given in advance.
+    """
+
+    id: str
+    state: MigrationState
+    owner: str
+    issuer: str
+    staging: bool
+    expires_at: datetime
+    given_names: tuple[tuple[str, ...], ...]
+    host: str
+    source: str
+    confirmed_by: str
+    certificates: list[MigrationCertificateResponse]
+    searched: tuple[str, ...]
+    notes: tuple[str, ...]
+    warnings: list[str]
+
+
+def describe_migration(migration: Migration) -> MigrationResponse:
+    """Return a migration without its credentials."""
+    is_staging = current_services().migrations.planner.is_staging(migration)
+    warnings = list(migration.warnings)
+    if is_staging:
+        warnings.append(f"The issuer '{migration.issuer}' uses a staging CA, whose certificates no browser trusts.")
+    if not migration.host:
+        warnings += [
+            f"The host receives the existing key of {shorten_id(reused.key)}." for reused in migration.reusable
+        ]
+    return MigrationResponse(
+        id=migration.id,
+        state=migration.state,
+        owner=migration.owner,
+        issuer=migration.issuer,
+        staging=is_staging,
+        expires_at=migration.expires_at.replace(microsecond=0),
+        given_names=migration.given_names,
+        host=migration.host,
+        source=migration.source,
+        confirmed_by=migration.confirmer.origin.creator if migration.confirmer else "",
+        certificates=[_describe_certificate(migration, proposed) for proposed in migration.proposal.certificates],
+        searched=migration.proposal.searched,
+        notes=migration.proposal.notes,
+        warnings=warnings,
+    )
+
+
+def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -> MigrationCertificateResponse:
+    obstacle = current_services().migrations.planner.describe_obstacle(migration, proposed)
+    reused = migration.find_reusable(proposed.names, proposed.key_type)
+    response = MigrationCertificateResponse(
+        key=proposed.key,
+        names=proposed.names,
+        key_type=proposed.key_type,
+        used_by=proposed.used_by,
+        old_client=proposed.old_client,
+        stops=proposed.stops,
+        unselected_reason=proposed.unselected_reason,
+        selected=migration.state is MigrationState.PROPOSED and not (obstacle or proposed.unselected_reason),
+        missing_names=tuple(name for name in proposed.names if name in migration.missing_names),
+        obstacle=obstacle,
+        reuses=reused.key if reused else "",
+    )
+    selection = next((selection for selection in migration.selections if selection.key == proposed.key), None)
+    if selection is None:
+        return response
+    progress = selection.outcome if selection.outcome and not selection.error else selection.order
+    return replace(
+        response,
+        names=selection.names,
+        selected=True,
+        reuses=selection.certificate_key if selection.reused_uid else "",
+        certificate_id=selection.certificate_key if selection.order is OrderState.ISSUED else "",
+        order=selection.order,
+        outcome=selection.outcome,
+        status=_STATUS_LABELS[progress],
+        detail=selection.error or selection.detail,
+    )

@@ -1,0 +1,277 @@
+"""Creates install commands without a certificate, accepts the host's proposal, and applies a person's decision."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.errors import Conflict, InvalidRequest, MissingScope, NotFound
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.token import Scope, hash_secret, secret_matches_hash
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import HostProposal, MigrationState, SwitchResult
+from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.certificates.request_defaults import (
+    can_choose_issuer_by_name,
+    choose_issuer,
+    complete_request,
+)
+from acme_manager.server.actions.hosts.enrollment import describe_creator
+from acme_manager.server.actions.hosts.management import revoke_tokens_and_remove_host
+from acme_manager.server.http_server.endpoint import build_install_command
+from acme_manager.server.http_server.requests.request import current_request, current_services, describe_client_address
+from acme_manager.server.services.access.install_commands import InstallCommandCreator, build_new_host_subject
+from acme_manager.server.services.access.invitations import (
+    INVITATION_LIFETIME,
+    LEAKED_INSTALL_COMMAND_ADVICE,
+)
+from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
+from acme_manager.server.services.migrations.record import Migration, Selection
+from acme_manager.server.services.migrations.store import (
+    CONFIRMATION_LIFETIME,
+    PROPOSAL_LIFETIME,
+    UNKNOWN_MIGRATION_MESSAGE,
+)
+from acme_manager.server.services.migrations.validation import normalize_proposal, parse_given_names
+
+_MAX_CONCURRENT_PLANS = 32
+
+
+@attrs.frozen(kw_only=True)
+class MigrationParams:
+    """The body of POST `/api/v1/migrations`.
+
+    - `owner`, `issuer`: of all the host's certificates. Each can be omitted if only one choice makes sense.
+    - `names`: confirms certificates in advance. Each element has the comma-separated names of one certificate, and
+      the host gets no other certificate.
+    """
+
+    owner: str = ""
+    issuer: str = ""
+    names: tuple[str, ...] = ()
+
+
+class MigrationCommand(msgspec.Struct, frozen=True, kw_only=True):
+    """A new migration, with its enrollment token and its install command."""
+
+    migration: Migration
+    code: InvitationCode
+    command: str
+
+
+async def list_migration_choices(viewer: Viewer, owner: str) -> RequestFormChoices:
+    """Return the owners, and the issuers that can issue while a host waits."""
+    services = current_services()
+    caller = viewer.get_acting_token(owner)
+    choices = await services.certificates.request_choices.list_choices(caller, any_owner=viewer.admin)
+    issuers = [issuer for issuer in choices.issuers if not services.issuers.is_manual(issuer.name)]
+    return replace(choices, issuers=issuers)
+
+
+async def choose_migration_issuer(viewer: Viewer, choices: RequestFormChoices, names: Sequence[str] = ()) -> str:
+    """Return the default issuer; empty if that is unclear. Without names, a person reviews the choice later."""
+    issuer = await choose_issuer(viewer, names, choices)
+    if issuer or names or not can_choose_issuer_by_name(choices.issuers):
+        return issuer
+    return next(choice.name for choice in choices.issuers if not choice.is_private_ca)
+
+
+async def create_migration(viewer: Viewer, params: MigrationParams) -> MigrationCommand:
+    """Create an install command, on any node. Raises AccessDenied, InvalidRequest, Conflict, RateLimited."""
+    services = current_services()
+    request = current_request()
+    viewer.require_token_manager(viewer.owner)
+    owner = params.owner or (require_default_owner() if viewer.admin else viewer.owner)
+    _require_right_to_order(viewer, owner)
+    await services.access.freshness.confirm_team(owner, strict=True)
+    check_new_owner(owner)
+    request.owner = owner
+    request.set_audit_subject(build_new_host_subject(owner))
+    given_names = parse_given_names(params.names)
+    code = InvitationCode.generate()
+    command = build_install_command(code, ())
+    migration = Migration(
+        id=code.host_id,
+        owner=owner,
+        issuer=await _require_issuer(viewer, owner, params.issuer, [name for names in given_names for name in names]),
+        expires_at=services.clock.now() + INVITATION_LIFETIME,
+        has_team=services.state.teams.get(owner) is not None,
+        given_names=given_names,
+    )
+    migration = replace(migration, reusable=await services.migrations.planner.find_reusable(migration, given_names))
+    request.audit_detail = _describe_for_audit(migration, given_names)
+    await services.migrations.store.create_command(migration, describe_creator(viewer))
+    return MigrationCommand(migration=migration, code=code, command=command)
+
+
+def _require_right_to_order(viewer: Viewer, owner: str) -> None:
+    viewer.require_token_manager(owner)
+    if not viewer.has_scope(Scope.CREATE, owner):
+        raise MissingScope(Scope.CREATE)
+
+
+async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Sequence[str]) -> str:
+    choices = await list_migration_choices(viewer, owner)
+    if not choices.server_keys:
+        raise InvalidRequest(
+            "an install command needs keys that the server generates: set `common.server_managed_keys: true`, or "
+            "create an agent token for an agent that keeps its own keys"
+        )
+    available = [issuer.name for issuer in choices.issuers]
+    if not available:
+        raise InvalidRequest("there is no issuer that you may use: add an issuer on the Issuers page", "issuer")
+    issuer = requested or await choose_migration_issuer(viewer, choices, names)
+    if issuer not in available:
+        raise InvalidRequest(f"choose the 'issuer' of the host's certificates: {', '.join(available)}", "issuer")
+    return issuer
+
+
+def _describe_for_audit(migration: Migration, name_lists: Collection[Sequence[str]]) -> str:
+    return "; ".join([f"migration {migration.id}", f"issuer {migration.issuer}", *map(",".join, name_lists)])
+
+
+async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, proposal: HostProposal) -> Migration:
+    """As the leader, store a host's only proposal. Raises InvalidRequest, AccessDenied, Conflict, NotFound."""
+    services = current_services()
+    request = current_request()
+    proposal = normalize_proposal(proposal)
+    await services.certificates.actions.wait_until_all_current()
+    async with services.migrations.store.lock(migration_id) as stored:
+        if stored.host:
+            _require_same_proposal(stored, secret, proposal)
+            request.skip_audit_as_unchanged()
+            return stored
+        migration = replace(
+            stored,
+            host=host.name,
+            machine_id=host.machine_id,
+            source=describe_client_address(),
+            secret_hash=hash_secret(secret),
+            proposal=proposal,
+            token_id=host.token.id if host.token else "",
+            expires_at=services.clock.now() + PROPOSAL_LIFETIME,
+        )
+        request.audit_detail = _describe_for_audit(migration, [proposed.names for proposed in proposal.certificates])
+        invitation = await services.access.invitations.get_invitation(migration_id)
+        _require_extensible_token(migration, host)
+        migration = await services.migrations.planner.examine_proposal(migration)
+        if migration.given_names:
+            migration = services.migrations.planner.select_given_names(migration)
+            migration = await _complete_confirmation(migration, InstallCommandCreator.from_invitation(invitation))
+        return await services.migrations.store.save_proposal(migration, invitation)
+
+
+def _require_same_proposal(migration: Migration, secret: str, proposal: HostProposal) -> None:
+    if not secret_matches_hash(secret, migration.secret_hash):
+        raise Conflict(
+            f"the install command works only once, and '{migration.host}' has used it from {migration.source}: create "
+            f"a new install command. To stop that host, run 'acme-manager host decline {migration.id}'. "
+            f"{LEAKED_INSTALL_COMMAND_ADVICE}"
+        )
+    if proposal != migration.proposal:
+        raise Conflict("a submitted proposal can't be changed: create a new install command")
+
+
+def _require_extensible_token(migration: Migration, host: EnrollingHost) -> None:
+    """Raise Conflict before anything is ordered if the host's existing token could read none of the certificates."""
+    planned = [
+        Certificate(
+            owner=migration.owner, issuer=migration.issuer, domain=proposed.names[0], san=",".join(proposed.names[1:])
+        )
+        for proposed in migration.proposal.certificates
+    ]
+    if not host.needs_new_token(migration.owner):
+        current_services().hosts.enrollment.needs_grant(host, next(filter(host.can_read, planned), planned[0]))
+
+
+async def _complete_confirmation(migration: Migration, confirmer: InstallCommandCreator) -> Migration:
+    """Return a migration as confirmed, with the challenges that the person's own requests would get."""
+    services = current_services()
+    migration = replace(migration, confirmer=confirmer, expires_at=services.clock.now() + CONFIRMATION_LIFETIME)
+    caller = services.migrations.rights.get_caller(migration)
+
+    async def choose_challenge(selection: Selection) -> Selection:
+        if selection.reused_uid:  # keeps being validated as before
+            return selection
+        params, _ = await complete_request(Viewer.from_token(caller), caller, migration.build_request(selection))
+        route_names = await services.migrations.planner.list_route_names(caller, params)
+        return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
+
+    selections = await map_concurrently(choose_challenge, migration.selections, max_concurrency=_MAX_CONCURRENT_PLANS)
+    return migration.with_selections(selections)
+
+
+async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:
+    """As the leader, store a host's results. A new host that has migrated nothing is removed again."""
+    migration, unused_token = await current_services().migrations.grants.record_results(migration_id, results)
+    if unused_token is not None:
+        await revoke_tokens_and_remove_host(migration.host, [unused_token], revoke_shared_tokens=True)
+    return migration
+
+
+async def get_migration(viewer: Viewer, migration_id: str) -> Migration:
+    """Return a migration that the viewer may see. Raises AccessDenied, NotFound and storage errors."""
+    if not viewer.is_admin_or_auditor:
+        viewer.require_token_manager(viewer.owner)
+    await current_services().access.freshness.catch_up_with_storage()
+    migration = await current_services().migrations.store.get(migration_id)
+    if not viewer.can_see_owner(migration.owner):
+        raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
+    return migration
+
+
+async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
+    migration = await get_migration(viewer, migration_id)
+    request = current_request()
+    request.owner = migration.owner
+    request.set_audit_subject(migration.audit_subject)
+    _require_right_to_order(viewer, migration.owner)
+
+
+async def confirm_migration(
+    viewer: Viewer, migration_id: str, keys: Sequence[str], dropped_names: Collection[str]
+) -> Migration:
+    """As the leader, confirm proposed certificates. Raises AccessDenied, NotFound, Conflict, InvalidRequest."""
+    services = current_services()
+    await _authorize_decision(viewer, migration_id)
+    await services.certificates.actions.wait_until_all_current()
+    async with services.migrations.store.lock(migration_id) as stored:
+        if stored.state is MigrationState.WAITING_FOR_HOST:
+            raise Conflict("there is no proposal yet: run the install command on the host first")
+        if stored.state is not MigrationState.PROPOSED:
+            decision = "declined" if stored.is_declined else "confirmed"
+            raise Conflict(f"the proposal is already {decision}: for other certificates, create a new install command")
+        migration = services.migrations.planner.select(stored, keys, dropped_names)
+        name_lists = [selection.names for selection in migration.selections]
+        current_request().audit_detail = _describe_for_audit(migration, name_lists)
+        return await services.migrations.store.save(await _complete_confirmation(migration, describe_creator(viewer)))
+
+
+async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:
+    """As the leader, end a migration in any state. The host keeps what it has. Raises AccessDenied, NotFound."""
+    services = current_services()
+    request = current_request()
+    await _authorize_decision(viewer, migration_id)
+    async with services.migrations.store.lock(migration_id) as stored:
+        request.audit_detail = _describe_for_audit(stored, ())
+        declined = replace(stored, is_declined=True)
+        if stored.host:
+            return await services.migrations.store.save(declined)
+        await services.access.invitations.cancel_invitation(migration_id, request.actor_display_name)
+        return declined
+
+
+async def require_usable_command(migration: Migration) -> None:
+    """Raise Conflict or AccessDenied if an unused install command was cancelled, or its creator has lost access."""
+    if migration.host:
+        return
+    if migration.is_declined:
+        raise Conflict("the install command was cancelled: create a new install command")
+    access = current_services().access
+    access.install_commands.require_authorized_creator(await access.invitations.get_invitation(migration.id))

@@ -1,0 +1,205 @@
+"""`/api/v1/invitation/migration`: the routes of `acme-manager-client setup -migrate`. Every request can be repeated."""
+
+from __future__ import annotations
+
+import trio
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.access.token import secret_matches_hash
+from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.hosts.host_report import validate_host_name
+from acme_manager.domain.hosts.machine_id import validate_machine_id
+from acme_manager.domain.hosts.migration import (
+    MAX_MIGRATION_WAIT_SECONDS,
+    MIN_MIGRATION_SECRET_CHARACTERS,
+    MigrationCredentials,
+    MigrationOrderParams,
+    MigrationResultParams,
+    MigrationStatus,
+    MigrationStatusParams,
+    OrderState,
+    ProposalParams,
+    SelectedCertificate,
+)
+from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
+from acme_manager.server.actions.hosts.enrollment import (
+    audit_host_token,
+    identify_enrolling_host,
+    throttling_wrong_codes,
+)
+from acme_manager.server.actions.hosts.migrations import record_host_results, require_usable_command, submit_proposal
+from acme_manager.server.http_server.endpoint import get_shareable_server_url
+from acme_manager.server.http_server.forwarding.forward import runs_on_leader
+from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, describe_route
+from acme_manager.server.http_server.requests.auth import has_bearer_authorization, require_agent_token
+from acme_manager.server.http_server.requests.bodies import read_json_body
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.responses.json import json_response
+from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
+from acme_manager.server.services.migrations.record import Migration, Selection
+from acme_manager.server.services.migrations.rights import require_confirmer
+from acme_manager.server.services.migrations.store import UNKNOWN_MIGRATION_MESSAGE
+
+routes = Blueprint("migrating_agents", __name__, url_prefix="/api/v1/invitation/migration")
+
+_PROBLEMS = (*WRITE_PROBLEMS, 403, 404, 409, 429)
+
+
+@routes.post("")
+@describe_route({200: MigrationStatus}, body=ProposalParams, security=(), problems=_PROBLEMS)
+@runs_on_leader("host.propose")
+async def propose_host_certificates() -> Response:
+    """Propose the certificates of a host.
+
+    A proposal uses up the enrollment token, and can't be changed. It has at most 100 certificates, 1,000 names and
+    128 KiB. A host that already has an API token sends that token in `Authorization`.
+    """
+    params = await read_json_body(ProposalParams)
+    token = require_agent_token() if has_bearer_authorization() else None
+    migration_id = InvitationCode.parse(params.code).host_id
+    with throttling_wrong_codes(migration_id):
+        migration = await current_services().migrations.store.find(migration_id)
+    if migration is None:
+        raise Conflict("this install command is for one certificate: run the command without -migrate")
+    await require_usable_command(migration)
+    if params.proposal is None:
+        current_request().skip_audit_as_unchanged()
+        return json_response(replace(_build_status(migration), certificates=(), warnings=()))
+    validate_host_name(params.host)
+    validate_machine_id(params.machine_id)
+    _attribute_request_to_host(replace(migration, host=params.host))
+    if len(params.secret) < MIN_MIGRATION_SECRET_CHARACTERS:
+        raise InvalidRequest(f"'secret' needs at least {MIN_MIGRATION_SECRET_CHARACTERS} random characters", "secret")
+    host = identify_enrolling_host(params.host, params.machine_id, token)
+    return json_response(_build_status(await submit_proposal(migration_id, host, params.secret, params.proposal)))
+
+
+@routes.post("/status")
+@describe_route({200: MigrationStatus}, body=MigrationStatusParams, security=(), problems=_PROBLEMS)
+@runs_on_leader()
+async def wait_for_host_migration() -> Response:
+    """Wait for the decision on a proposal, or for the end of the running orders.
+
+    The server may respond earlier: repeat the request. Order a certificate again if it has returned to `not_ordered`.
+    """
+    params = await read_json_body(MigrationStatusParams)
+    if not 0 <= params.wait <= MAX_MIGRATION_WAIT_SECONDS:
+        raise InvalidRequest(f"'wait' must be from 0 to {MAX_MIGRATION_WAIT_SECONDS} seconds", "wait")
+    await _authenticate_host(params)
+    started_at = trio.current_time()
+    migration = await current_services().migrations.orders.wait_for_progress(params.id, params.wait)
+    current_request().long_poll_seconds = trio.current_time() - started_at
+    return json_response(_build_status(migration))
+
+
+@routes.post("/orders")
+@describe_route({200: MigrationStatus}, body=MigrationOrderParams, security=(), problems=_PROBLEMS)
+@runs_on_leader("host.order")
+async def order_host_certificates() -> Response:
+    """Start the orders of confirmed certificates.
+
+    The orders have the current rights of the person who has confirmed. A failed order, and an order that needs an
+    approval, is repeated only at the host's next request.
+    """
+    params = await read_json_body(MigrationOrderParams)
+    migration = await _authenticate_host(params)
+    current_request().audit_detail = ", ".join(migration.get_selection(key).names[0] for key in params.keys)
+    return json_response(_build_status(await current_services().migrations.orders.start(params.id, params.keys)))
+
+
+@routes.post("/token")
+@describe_route({200: MigrationStatus}, body=MigrationCredentials, security=(), problems=_PROBLEMS)
+@runs_on_leader("host.join")
+async def grant_host_certificates() -> Response:
+    """Give a host access to its issued certificates.
+
+    The API token in `Authorization` gains the access. Without one, and for a clone of an enrolled host, the response
+    has a new `token`. Until the host has reported with the new token, a repeated request replaces the token's secret.
+    """
+    params = await read_json_body(MigrationCredentials)
+    current_token = require_agent_token() if has_bearer_authorization() else None
+    migration = await _authenticate_host(params)
+    host = identify_enrolling_host(migration.host, migration.machine_id, current_token)
+    migrations = current_services().migrations
+    token, bearer = await migrations.grants.grant_issued(migration.id, host)
+    is_new = bool(bearer) and token.id != migration.token_id
+    audit_host_token(current_token, token, require_confirmer(migration) if is_new else None)
+    return json_response(replace(_build_status(migration), token=bearer))
+
+
+@routes.post("/results")
+@describe_route({200: MigrationStatus}, body=MigrationResultParams, security=(), problems=_PROBLEMS)
+@runs_on_leader("host.migrate")
+async def report_host_migration() -> Response:
+    """Report what became of the confirmed certificates.
+
+    The host loses its access to a certificate that is `not_migrated` or `undone`. If the migration has ordered that
+    certificate, and nothing else uses it, the certificate is deleted without a revocation.
+    """
+    params = await read_json_body(MigrationResultParams)
+    migration = await _authenticate_host(params)
+    current_request().audit_detail = ", ".join(
+        f"{migration.get_selection(result.key).names[0]}: {result.outcome}" for result in params.results
+    )
+    return json_response(_build_status(await record_host_results(params.id, params.results)))
+
+
+async def _authenticate_host(credentials: MigrationCredentials) -> Migration:
+    """Return the migration whose proposal came with this secret. Raises NotFound, RateLimited."""
+    with throttling_wrong_codes(credentials.id):
+        migration = await current_services().migrations.store.get(credentials.id)
+        if migration.host and not secret_matches_hash(credentials.secret, migration.secret_hash):
+            raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
+    if not migration.host:
+        raise NotFound("this host has not submitted its proposal: run the install command again")
+    _attribute_request_to_host(migration)
+    await current_services().certificates.actions.wait_until_all_current()
+    return migration
+
+
+def _attribute_request_to_host(migration: Migration) -> None:
+    request = current_request()
+    request.actor = ENROLLMENT_ACTOR
+    request.purpose = build_host_token_purpose(migration.host)
+    request.owner = migration.owner
+    request.set_audit_subject(migration.audit_subject)
+
+
+def _build_status(migration: Migration) -> MigrationStatus:
+    return MigrationStatus(
+        id=migration.id,
+        state=migration.state,
+        owner=migration.owner,
+        issuer=migration.issuer,
+        staging=current_services().migrations.planner.is_staging(migration),
+        given_names=migration.given_names,
+        confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
+        certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
+        warnings=migration.warnings,
+    )
+
+
+def _convert_selection(migration: Migration, selection: Selection) -> SelectedCertificate:
+    selected = SelectedCertificate(
+        key=selection.key,
+        names=selection.names,
+        route_names=selection.route_names,
+        reused=bool(selection.reused_uid),
+        order=selection.order,
+        error=selection.error,
+    )
+    if selection.order is not OrderState.ISSUED:
+        return selected
+    certificate = current_services().migrations.rights.find_certificate(migration, selection)
+    if certificate is None:
+        return replace(selected, order=OrderState.NOT_ORDERED)
+    return replace(
+        selected,
+        uid=certificate.ref.uid,
+        key_type=encryption_to_key_type(certificate.encryption),
+        entry=build_agent_config_entry(certificate),
+    )

@@ -1,0 +1,1 @@
+"""Host migrations: one install command that gets all the certificates of a host."""

@@ -1,0 +1,162 @@
+"""The stored form of a host migration."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from datetime import datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.util.paging import SortKey
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.hosts.migration import (
+    HostProposal,
+    MigrationState,
+    OrderState,
+    ProposedCertificate,
+    SwitchOutcome,
+)
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.server.services.access.install_commands import InstallCommandCreator, build_new_host_subject
+
+_LABEL_ID_CHARACTERS = 12
+
+
+class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """A managed certificate whose key the host would receive, as it was shown to the person who decides."""
+
+    key: str
+    uid: str
+    names: tuple[str, ...]
+    key_type: str
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A selected certificate and its progress. `key` is the proposal's key, and `certificate_key` the server's."""
+
+    key: str
+    names: tuple[str, ...]
+    certificate_key: str
+    key_type: str = ""
+    dns_challenge: str = ""
+    route_names: tuple[str, ...] = ()
+    reused_uid: str = ""
+    order: OrderState = OrderState.NOT_ORDERED
+    error: str = ""
+    outcome: SwitchOutcome | None = None
+    detail: str = ""
+
+    @property
+    def certificate_id(self) -> CertificateId:
+        """The ID of the existing or future certificate."""
+        return CertificateId.from_key(self.certificate_key)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the host has reported that it does not use the certificate."""
+        return self.outcome in {SwitchOutcome.NOT_MIGRATED, SwitchOutcome.UNDONE}
+
+
+class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An install command without a certificate, with the host's proposal, the decision and the results."""
+
+    id: str
+    owner: str
+    issuer: str
+    expires_at: datetime
+    has_team: bool = False
+    given_names: tuple[tuple[str, ...], ...] = ()
+    reusable: tuple[ReusableCertificate, ...] = ()
+    host: str = ""
+    machine_id: str = ""
+    source: str = ""  # the address from which the proposal came
+    secret_hash: str = ""
+    proposal: HostProposal = HostProposal()
+    missing_names: tuple[str, ...] = ()  # from DNS
+    confirmer: InstallCommandCreator | None = None
+    is_declined: bool = False
+    selections: tuple[Selection, ...] = ()
+    warnings: tuple[str, ...] = ()
+    token_id: str = ""  # of the host; the token's revocation ends the migration
+    granted_keys: tuple[str, ...] = ()  # of the certificates that this migration has added to the token
+
+    @property
+    def state(self) -> MigrationState:
+        """The progress."""
+        if self.is_declined:
+            return MigrationState.DECLINED
+        if not self.host:
+            return MigrationState.WAITING_FOR_HOST
+        if not self.selections:
+            return MigrationState.PROPOSED
+        if all(selection.outcome for selection in self.selections):
+            return MigrationState.FINISHED
+        return MigrationState.CONFIRMED
+
+    @property
+    def audit_subject(self) -> Ref:
+        """The host, for the audit log."""
+        if not self.host:
+            return build_new_host_subject(self.owner)
+        return build_owned_subject(ObjectKind.HOST, self.owner, self.host)
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list, which never changes."""
+        return self.host, self.id
+
+    @property
+    def _label(self) -> str:
+        """Tells the ordered certificates from those that somebody else requests, also after a change of leader."""
+        return f"migration={self.id[:_LABEL_ID_CHARACTERS]}"
+
+    def build_request(self, selection: Selection) -> CertificateParams:
+        """Return the request for a selected certificate."""
+        return CertificateParams(
+            issuer=self.issuer,
+            name=selection.certificate_id.name,
+            domain=selection.names[0],
+            san=",".join(selection.names[1:]),
+            key_type=selection.key_type,
+            dns_challenge=selection.dns_challenge,
+            labels=self._label,
+        )
+
+    def is_confirmed_certificate(self, selection: Selection, certificate: Certificate) -> bool:
+        """Return True if a certificate is the one that the person has confirmed, with unchanged names and issuer."""
+        if certificate.issuer != self.issuer or set(map(str, certificate.identifiers)) != set(selection.names):
+            return False
+        if selection.reused_uid:
+            return certificate.ref.uid == selection.reused_uid
+        return self._label in split_comma_list(certificate.labels)
+
+    def find_reusable(self, names: Collection[str], key_type: str) -> ReusableCertificate | None:
+        """Return the managed certificate with identical names and, unless that is empty, with this key type."""
+        for certificate in self.reusable:
+            if set(certificate.names) == set(names) and key_type in {"", certificate.key_type}:
+                return certificate
+        return None
+
+    def get_proposed(self, key: str) -> ProposedCertificate:
+        """Return a proposed certificate. Raises InvalidRequest."""
+        for proposed in self.proposal.certificates:
+            if proposed.key == key:
+                return proposed
+        raise InvalidRequest(f"the proposal has no certificate with the key '{key}': use a listed key", "keys")
+
+    def get_selection(self, key: str) -> Selection:
+        """Return a selected certificate. Raises InvalidRequest."""
+        for selection in self.selections:
+            if selection.key == key:
+                return selection
+        raise InvalidRequest(f"nobody has confirmed the certificate '{key}': send only selected certificates")
+
+    def with_selections(self, changed: Iterable[Selection]) -> Migration:
+        """Return the migration with new versions of some selections."""
+        changed_by_key = {selection.key: selection for selection in changed}
+        selections = tuple(changed_by_key.get(selection.key, selection) for selection in self.selections)
+        return replace(self, selections=selections)

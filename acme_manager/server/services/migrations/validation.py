@@ -1,0 +1,84 @@
+"""Validates and normalizes what a host proposes, and the names that a person gives in advance."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import attrs
+import msgspec
+
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.certificates.keys import parse_key_type
+from acme_manager.domain.certificates.names import IdentifierType, clean_pasted_names, parse_identifier
+from acme_manager.domain.hosts.migration import (
+    MAX_MIGRATION_TEXT_CHARACTERS,
+    MAX_PROPOSAL_BYTES,
+    MAX_PROPOSED_CERTIFICATES,
+    MAX_PROPOSED_NAMES,
+    HostProposal,
+    ProposedCertificate,
+)
+from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.text.comma_lists import split_comma_list
+
+
+def clean_host_text(text: str) -> str:
+    """Return an untrusted text as one printable line of limited length."""
+    truncated = truncate_text(text, MAX_MIGRATION_TEXT_CHARACTERS)
+    return "".join(character if character.isprintable() else " " for character in truncated)
+
+
+def normalize_proposal(proposal: HostProposal) -> HostProposal:
+    """Return a proposal as it is stored and shown. Raises InvalidRequest."""
+    if not proposal.certificates:
+        raise InvalidRequest("the proposal has no certificate: configure a site on the host first", "proposal")
+    _check_size(proposal, [proposed.names for proposed in proposal.certificates], "proposal")
+    keys = [proposed.key for proposed in proposal.certificates]
+    if len(set(keys)) < len(keys) or not all(key and key == clean_host_text(key).strip() for key in keys):
+        raise InvalidRequest("give each proposed certificate a unique, printable 'key'", "proposal")
+    return HostProposal(
+        certificates=tuple(map(_normalize_certificate, proposal.certificates)),
+        searched=tuple(map(clean_host_text, proposal.searched)),
+        notes=tuple(map(clean_host_text, proposal.notes)),
+    )
+
+
+def parse_given_names(lines: Sequence[str]) -> tuple[tuple[str, ...], ...]:
+    """Return the names of each certificate, from one text for each certificate. Raises InvalidRequest."""
+    _check_size(lines, [()] * len(lines), "names")
+    name_lists = [split_comma_list(clean_pasted_names(line)) for line in lines]
+    _check_size(lines, name_lists, "names")
+    parsed = (_parse_names(names, "names") for names in name_lists)
+    return tuple({frozenset(names): names for names in parsed}.values())
+
+
+def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str) -> None:
+    if (
+        len(name_lists) > MAX_PROPOSED_CERTIFICATES
+        or sum(map(len, name_lists)) > MAX_PROPOSED_NAMES
+        or len(msgspec.json.encode(content)) > MAX_PROPOSAL_BYTES
+    ):
+        raise InvalidRequest(
+            f"an install command covers at most {MAX_PROPOSED_CERTIFICATES} certificates, {MAX_PROPOSED_NAMES} names "
+            f"and {MAX_PROPOSAL_BYTES} bytes: create several install commands, each with a part of the names",
+            field,
+        )
+
+
+def _normalize_certificate(proposed: ProposedCertificate) -> ProposedCertificate:
+    return attrs.evolve(
+        proposed,
+        names=_parse_names(proposed.names, "proposal"),
+        key_type=parse_key_type(proposed.key_type).lower() if proposed.key_type else "",
+        used_by=tuple(map(clean_host_text, proposed.used_by)),
+        old_client=clean_host_text(proposed.old_client),
+        unselected_reason=clean_host_text(proposed.unselected_reason),
+        stops=tuple(map(clean_host_text, proposed.stops)),
+    )
+
+
+def _parse_names(names: Iterable[str], field: str) -> tuple[str, ...]:
+    identifiers = [parse_identifier(name, field) for name in names]
+    if not identifiers or any(name.type not in {IdentifierType.DNS, IdentifierType.IP} for name in identifiers):
+        raise InvalidRequest("give each certificate one or more names, which are DNS names or IP addresses", field)
+    return tuple(dict.fromkeys(map(str, identifiers)))

@@ -1,0 +1,98 @@
+"""`/ui/host-migrate` creates an install command without a certificate, and `/ui/host-migration` shows its state."""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
+from acme_manager.server.actions.hosts.migration_view import describe_migration
+from acme_manager.server.actions.hosts.migrations import (
+    MigrationParams,
+    choose_migration_issuer,
+    confirm_migration,
+    create_migration,
+    decline_migration,
+    get_migration,
+    list_migration_choices,
+)
+from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
+from acme_manager.server.http_server.middleware import with_audit_action
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.migrations.record import Migration
+from acme_manager.server.web.access.viewer import reauthenticate_viewer
+from acme_manager.server.web.rendering.forms import Form, form_page, read_authenticated_form
+from acme_manager.server.web.rendering.page import redirect_to, render_page
+
+routes = Blueprint("ui_migrations", __name__, url_prefix="/ui")
+
+
+@form_page(routes, "host-migrate")
+async def show_migration_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for the owner, the issuer and any names."""
+    viewer.require_token_manager(viewer.owner)
+    choices = await list_migration_choices(viewer, viewer.owner)
+    return await render_page(
+        "hosts/migrate.html",
+        viewer,
+        form=form,
+        owners=choices.owners,
+        issuer_options=[(issuer.name, issuer.name) for issuer in choices.issuers],
+        issuer=form["issuer"] or await choose_migration_issuer(viewer, choices),
+        failure=error,
+    )
+
+
+@routes.post("/host-migrate")
+@with_audit_action("host.invite")
+async def submit_create_migration() -> Response:
+    """Create the install command with this node's address and key pin, and show the command once."""
+    _, form = await read_authenticated_form()
+    viewer = await reauthenticate_viewer()
+    form.reject_private_keys()
+    await current_services().access.tokens.scanner.reject_credentials_in_fields(form.fields)
+    names = tuple(line for line in form["names"].splitlines() if line.strip())
+    params = MigrationParams(owner=form["owner"], issuer=form["issuer"], names=names)
+    try:
+        created = await create_migration(viewer, params)
+    except (InvalidRequest, Conflict) as error:
+        current_request().set_failure(error, str(error))
+        return await show_migration_form.show(viewer, form, error)
+    return await _render_migration(viewer, created.migration, form, command=created.command)
+
+
+@form_page(routes, "host-migration")
+async def show_migration_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show a host's proposal, or the progress after the decision."""
+    return await _render_migration(viewer, await get_migration(viewer, form["id"]), form, error=error)
+
+
+@show_migration_page.on_submit("host.confirm")
+async def submit_confirm_migration(viewer: Viewer, form: Form) -> Response:
+    """Confirm the selected certificates."""
+    await confirm_migration(viewer, form["id"], form.get_values("keys"), form.get_values("drop_names"))
+    return redirect_to("host-migration", id=form["id"])
+
+
+@show_migration_page.on_submit("host.decline", address="host-migration-decline")
+async def submit_decline_migration(viewer: Viewer, form: Form) -> Response:
+    """Decline the proposal, or withdraw the confirmation."""
+    await decline_migration(viewer, form["id"])
+    return redirect_to("host-migration", id=form["id"])
+
+
+async def _render_migration(
+    viewer: Viewer, migration: Migration, form: Form, *, command: str = "", error: BaseException | None = None
+) -> Response:
+    return await render_page(
+        "hosts/migration.html",
+        viewer,
+        migration=describe_migration(migration),
+        form=form,
+        command=command,
+        unattended_command=make_command_unattended(command),
+        install_warnings=list_install_command_warnings() if command else [],
+        endpoint=current_server_endpoint(),
+        failure=error,
+    )

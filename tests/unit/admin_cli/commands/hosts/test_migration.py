@@ -1,0 +1,79 @@
+"""`host add` without a certificate, and the commands that decide on the host's proposal."""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager
+
+from structlog.testing import capture_logs
+
+from acme_manager.admin_cli import output
+from acme_manager.admin_cli.commands import host_migration
+from tests.unit.admin_cli.small_site import Site
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.hosts.migrating_host import (
+    BLOG,
+    DEAD,
+    SHOP,
+    UNFORWARDED,
+    MigratingHost,
+    make_lookup,
+    propose,
+)
+from tests.unit.server.api.socket_server import serving
+
+PROPOSAL = (propose(SHOP, DEAD), propose(BLOG, unselected_reason="a hook", stops=["deploy.sh"]), propose(UNFORWARDED))
+
+
+@asynccontextmanager
+async def add_host(options=""):
+    with capture_logs():
+        async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server:
+            site = Site(api, server.url)
+            printed = await site.run(f"host add --issuer test {options}")
+            assert "keys will be stored on the server" in printed
+            host = MigratingHost(api.client, re.search(r"/install/([\w-]+)", printed)[1])
+            await host.submit(*PROPOSAL, searched=["/etc"])
+            yield site, host
+
+
+async def list_selected_names(host):
+    return [selected["names"] for selected in (await host.send("status"))["certificates"]]
+
+
+async def test_script_confirms_a_selection_and_gets_the_results():
+    async with add_host() as (site, host):
+        assert host.id in await site.run("host migrations")
+        preview = await site.run("host confirm web-7 --dry-run")
+        for text in (f"[x] {SHOP}", f"[ ] {BLOG}", f"Missing from DNS: {DEAD}", "Will stop: deploy.sh", "files: /etc"):
+            assert text in preview
+        await site.run("host confirm web-7", expect=2)
+        await site.run("host confirm web-7 --skip typo.example.com --yes", expect=2)
+        await site.run(f"host confirm {host.id} --select {BLOG} --skip {UNFORWARDED} --drop-missing --yes --no-wait")
+        assert await list_selected_names(host) == [[SHOP], [BLOG]]
+        await host.order(SHOP, BLOG)
+        await host.report("migrated", SHOP)
+        await host.report("manual_step", BLOG)
+        assert f"{BLOG}: Manual step needed" in await site.run("host confirm web-7", expect=1)
+        await host.report("migrated", BLOG)
+        assert f"{BLOG}: Migrated" in await site.run("host confirm web-7")
+
+
+async def test_terminal_asks_about_the_exceptions(monkeypatch):
+    async with add_host() as (site, host):
+        for module in (host_migration, output):
+            monkeypatch.setattr(module, "can_prompt", lambda: True)
+            monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Migrate 2" in question)
+        await site.run("host confirm web-7 --no-wait")
+        assert await list_selected_names(host) == [[SHOP], [UNFORWARDED]]
+
+
+async def test_names_are_given_in_advance(tmp_path):
+    (tmp_path / "sites").write_text(f"# new sites\n\n{SHOP} {DEAD}\n")
+    async with add_host(f"--names {BLOG} --names-file {tmp_path}/sites") as (site, host):
+        assert await list_selected_names(host) == [[SHOP, DEAD], [BLOG]]
+        await site.run(f"host confirm web-7 --select {UNFORWARDED} --yes", expect=1)
+        await site.run(f"host add {SHOP} --names {BLOG}", expect=2)
+        await site.run("host add --target mail", expect=2)
+        await site.run("host decline web-7")
+        await host.send("orders", 409, keys=[BLOG])

@@ -1,0 +1,76 @@
+"""The orders of a migration have the confirming person's current rights. routes.py says who may confirm."""
+
+from __future__ import annotations
+
+import random
+import re
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_CERTIFICATE, TEAM, Site
+from tests.unit.server.acme_server.harness import open_acme_test_server
+from tests.unit.server.api.audit.helpers import audited
+from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
+
+PROTECTED = PROTECTED_CERTIFICATE["domain"]
+
+
+async def save_team(site, **limits):
+    await site.administer("PUT", f"/team/{TEAM}", {"groups": [GROUP], "issuers": [ISSUER], **limits})
+
+
+@asynccontextmanager
+async def open_confirmed_migration():
+    """Bob creates the command, and Ann confirms in the web UI."""
+    site = Site(random.Random(0))
+    async with open_acme_test_server(storage=site.storage) as acme_site:
+        await site.connect(acme_site)
+        site.api.services.dns_solvers.lookup = make_lookup(PROTECTED)
+        async with audited(site.api):
+            await site.prepare()
+            await save_team(site)
+            bob, ann = site.browsers["bob"], site.browsers["ann"]
+            page = await bob.submit((await bob.get("host-migrate")).form("host-migrate"))
+            host = MigratingHost(site.api.client, re.search(r"/install/([\w-]+)", page.text)[1])
+            await host.submit(
+                propose(SHOP, DEAD, stops=["<b>hook</b> https://a.test/"]), propose(BLOG), propose(PROTECTED)
+            )
+            page = await ann.get(f"host-migration?id={host.id}")
+            assert "&lt;b&gt;hook&lt;/b&gt; https://a.test/<" in page.body
+            await ann.submit(page.form("host-migration"), keys=(SHOP, BLOG, PROTECTED), drop_names=DEAD)
+            yield site, host
+
+
+async def test_approvals_names_and_quota_of_the_team_apply():
+    async with open_confirmed_migration() as (site, host):
+        results = await host.order(SHOP, PROTECTED)
+        assert (results[SHOP]["order"], results[PROTECTED]["order"]) == ("issued", "awaiting_approval")
+        assert "Awaiting approval" in (await site.browsers["ann"].get(f"host-migration?id={host.id}")).text
+        (approval,) = await site.administer("GET", "/approvals")
+        assert approval["requester"] == "ann"
+        await site.administer("POST", f"/approvals/{approval['id']}/approve", {})
+        assert (await host.order(PROTECTED))[PROTECTED]["order"] == "issued"
+        for limits in ({"names": [SHOP, PROTECTED]}, {"names": [], "max_certificates": 4}):
+            await save_team(site, **limits)
+            assert (await host.order(BLOG))[BLOG]["order"] == "failed"
+        await host.fetch_token()
+        assert await host.list_readable() == [PROTECTED, SHOP]
+        assert site.api.harness.tokens.authenticate(host.bearer).creator == "oidc ann"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status"),
+    [
+        ("POST", "/users/offboard", {"user": "ann"}, 403),
+        ("PUT", f"/team/{TEAM}", {"groups": ["others"]}, 403),
+        ("DELETE", f"/team/{TEAM}?revoke_tokens=true", None, 403),
+        ("POST", "/migrations/{id}/decline", None, 409),
+    ],
+)
+async def test_confirmation_ends_with_the_rights_of_the_person(method, path, body, status):
+    async with open_confirmed_migration() as (site, host):
+        assert (await host.order(SHOP))[SHOP]["order"] == "issued"
+        await site.administer(method, path.format(id=host.id), body)
+        await host.send("orders", status, keys=[BLOG])
+        await host.send("token", status)

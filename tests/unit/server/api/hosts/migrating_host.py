@@ -1,0 +1,92 @@
+"""Sends the requests of a host that runs an install command without a certificate."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from acme_manager.domain.access.invitation_code import InvitationCode
+from tests.fakes.dns import MemoryLookup
+from tests.unit.server.api.harness import ADMIN
+
+SHOP = "shop.example.com"
+BLOG = "blog.example.com"
+UNFORWARDED = "elsewhere.example.com"
+DEAD = "dead.example.com"
+
+
+def make_lookup(*other_names: str) -> MemoryLookup:
+    return MemoryLookup({f"{name} A": ["192.0.2.1"] for name in (SHOP, BLOG, UNFORWARDED, *other_names)})
+
+
+def propose(*names: str, **fields: Any) -> dict[str, Any]:
+    return {"key": names[0], "names": names, **fields}
+
+
+@attrs.define
+class MigratingHost:
+    client: Any
+    code: str
+    admin_headers: dict[str, str] = ADMIN
+    name: str = "web-7"
+    secret: str = "s" * 32
+    bearer: str = ""
+
+    @classmethod
+    async def create(cls, client, headers=ADMIN, **fields) -> MigratingHost:
+        body = {"owner": "alice", "issuer": "test", **fields}
+        response = await client.post("/api/v1/migrations", json=body, headers=headers)
+        return cls(client, (await _read(response, 201))["enrollment_token"], headers)
+
+    @property
+    def id(self) -> str:
+        return InvitationCode.parse(self.code).host_id
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.bearer}"} if self.bearer else {}
+
+    async def submit(self, *certificates, expect=200, **proposal):
+        body = {"code": self.code, "secret": self.secret, "host": self.name}
+        body["proposal"] = {"certificates": certificates, **proposal}
+        return await _read(
+            await self.client.post("/api/v1/invitation/migration", json=body, headers=self.headers), expect
+        )
+
+    async def send(self, step, expect=200, **fields):
+        body = {"id": self.id, "secret": self.secret, **fields}
+        response = await self.client.post(f"/api/v1/invitation/migration/{step}", json=body, headers=self.headers)
+        return await _read(response, expect)
+
+    async def order(self, *keys):
+        """Order certificates, wait for the results, and return the selected certificates by key."""
+        status = await self.send("orders", keys=keys)
+        while any(certificate["order"] == "ordering" for certificate in status["certificates"]):
+            status = await self.send("status", wait=20)
+        return {certificate["key"]: certificate for certificate in status["certificates"]}
+
+    async def fetch_token(self) -> None:
+        self.bearer = (await self.send("token"))["token"] or self.bearer
+
+    async def report(self, outcome, *keys):
+        return await self.send("results", results=[{"key": key, "outcome": outcome} for key in keys])
+
+    async def list_readable(self) -> list[str]:
+        response = await self.client.get("/api/v1/certificate/metadata", headers=self.headers)
+        return sorted(
+            certificate["name"] if certificate.get("name") else certificate["domain"]
+            for certificate in await _read(response, 200)
+        )
+
+    async def review(self):
+        return await _read(await self.client.get(f"/api/v1/migrations/{self.id}", headers=self.admin_headers), 200)
+
+    async def decide(self, decision, expect=200, **body):
+        path = f"/api/v1/migrations/{self.id}/{decision}"
+        return await _read(await self.client.post(path, json=body, headers=self.admin_headers), expect)
+
+
+async def _read(response, status):
+    assert response.status_code == status, await response.get_data()
+    return await response.get_json()
