@@ -203,6 +203,7 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
     in_tour = {
         "login",
+        "certificate-copy",
         "certificate-key",
         "certificate-pkcs12",
         "cluster-forget",

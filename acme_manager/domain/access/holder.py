@@ -38,6 +38,7 @@ class HolderRules:
     - `rotates_secret`: the holder replaces its secret regularly, which leaves the end date unchanged (agent_secret.py).
     - `is_lasting`: the token has no renewal period, and by default no end date.
     - `needs_names`: without `domains` and `installs`, the token gets no certificates instead of all certificates.
+    - `may_be_person`: the holder can name and end the downloaded copies of people.
     """
 
     is_agent: bool = False
@@ -45,6 +46,7 @@ class HolderRules:
     rotates_secret: bool = False
     is_lasting: bool = False
     needs_names: bool = False
+    may_be_person: bool = False
 
 
 HOLDER_RULES: Mapping[TokenHolder, HolderRules] = {
@@ -54,7 +56,7 @@ HOLDER_RULES: Mapping[TokenHolder, HolderRules] = {
     TokenHolder.LEGACY_AGENT: HolderRules(is_agent=True, is_enrolled=True),
     TokenHolder.MANUAL_AGENT: HolderRules(is_agent=True, rotates_secret=True, is_lasting=True, needs_names=True),
     TokenHolder.ACME_CLIENT: HolderRules(is_lasting=True),
-    TokenHolder.SCRIPT: HolderRules(),
+    TokenHolder.SCRIPT: HolderRules(may_be_person=True),
 }
 
 

@@ -21,7 +21,7 @@ _ACTIONS_BY_COMMAND = {
     "alert.retry": ("certificate.renew", "certificate.request"),
     "approval.cancel": ("certificate.dismiss",),
     "backup.download": ("storage.download",),
-    "certificate.download": ("key.download", "key.read"),
+    "certificate.download": ("certificate.download", "key.download", "key.read"),
     "cluster.accept_storage": ("storage.accept",),
     "cluster.remove_node": ("ring.forget",),
     "cluster.review_restore": ("storage.review",),

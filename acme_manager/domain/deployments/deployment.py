@@ -65,7 +65,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `endpoint_key`: the monitored endpoint that is the place, or that checks the place of a download.
     - `actor`: who has made the download, as in the audit log.
     - `token_ids`: the tokens with which a host has reported, or a caller has downloaded.
-    - `key_copy`: set if a download is known to include the private key. Only such downloads get reminders.
+    - `key_copy`: set if the caller is known to have the private key. Only such downloads get reminders.
     """
 
     kind: PlaceKind

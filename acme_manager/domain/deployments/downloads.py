@@ -1,4 +1,4 @@
-"""The records of downloaded private keys. Times are in Unix milliseconds."""
+"""The records of downloaded copies. Times are in Unix milliseconds."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ MAX_PLACE_CHARACTERS = 100
 
 
 class KeyCopy(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
-    """The version whose private key a caller has downloaded. Only a person names a `place`, and its endpoint."""
+    """A version that a caller has downloaded with its private key, or for their own CSR.
+
+    Only a person names a `place`, and its endpoint.
+    """
 
     serial: str
     issued_at: int

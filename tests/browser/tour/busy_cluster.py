@@ -111,6 +111,7 @@ def _certificate_form_scenes(owner: BrowserUser) -> Iterator[Scene]:
     yield Scene("csrs", owner, "csrs")
     yield Scene("form-automate", owner, f"certificate-automate?{_SHOP}")
     yield Scene("form-revoke-error", owner, f"certificate-revoke?{_SHOP}", submit("Revoke"), status=400)
+    yield Scene("form-copy", owner, f"certificate-copy?{_SHOP}")
     yield Scene("form-key", owner, f"certificate-key?{_SHOP}")
     yield Scene("form-pkcs12-error", owner, f"certificate-pkcs12?{_SHOP}", submit("Download"), status=400)
 

@@ -72,7 +72,7 @@ _FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7
 @click.option("--password-file", type=click.Path(readable=False), metavar="FILE", help="The password for pkcs12.")
 @click.option("--legacy", is_flag=True, help="Encrypt pkcs12 for Windows Server 2016 and older, and for old devices.")
 @click.option(
-    "--place", metavar="TEXT", help="Where you install the key. After each renewal, an alert names the place."
+    "--place", metavar="TEXT", help="Where you install the file. After each renewal, an alert names the place."
 )
 @click.option("--monitor", metavar="HOST:PORT", help="Check every hour that this address serves the current version.")
 @confirm_address_option
@@ -90,7 +90,7 @@ def download_certificate(
     part = part or _infer_part(Path(output or ""))
     if part != "pkcs12" and (password_file or legacy):
         raise InvalidInput("--password-file and --legacy need --part pkcs12")
-    use = _build_key_use(part, options["place"], options["monitor"], options["confirmed_addresses"])
+    use = _build_copy_use(part, options["place"], options["monitor"], options["confirmed_addresses"])
     to_standard_output = output == STANDARD_STREAM or (output is None and part is not None)
     if to_standard_output and part is None:
         raise InvalidInput("two files can't be written to standard output", "Add --part to select one file.")
@@ -115,11 +115,11 @@ def download_certificate(
         key, fullchain = _fetch_key_and_chain(session, reference, use)
         content = key if part == "key" else key.rstrip() + b"\n" + fullchain
     else:
-        content = _fetch_public_part(session.client, reference, part)
+        content = _fetch_public_part(session.client, reference, part, use)
     if not to_standard_output:
         path = Path(output or "")
         rule = build_download_rule(
-            part, path, lambda: fullchain or _fetch_public_part(session.client, reference, "leaf"), password
+            part, path, lambda: fullchain or _fetch_for_comparison(session.client, reference), password
         )
         write_file(path, content, private=part in _SECRET_PARTS, rule=rule)
         session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
@@ -146,16 +146,16 @@ def forget_copy(session: Session, /, place: str, **selection: Any) -> None:
     session.print_result({"id": reference.id, "place": place}, message)
 
 
-def _build_key_use(
+def _build_copy_use(
     part: str | None, place: str | None, address: str | None, confirmed_addresses: list[str]
 ) -> JsonObject:
-    """Return the request's fields that say where the key goes. Older servers refuse these fields, even if empty."""
+    """Return the request's fields that say where the copy goes. Older servers refuse these fields, even if empty."""
     if confirmed_addresses and not address:
         raise InvalidInput("--confirm-address needs --monitor")
     fields = {"place": place, "address": address, "confirmed_addresses": confirmed_addresses}
     use = {name: value for name, value in fields.items() if value}
-    if use and part is not None and part not in _SECRET_PARTS:
-        raise InvalidInput("--place and --monitor need a download with the private key", "Remove --part.")
+    if use and part == "chain":
+        raise InvalidInput("--place and --monitor need the certificate or its private key", "Remove --part.")
     return use
 
 
@@ -179,15 +179,17 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, u
     certificate_path = folder / f"{stem}.crt"
     key_path = folder / f"{stem}.key"
     part_by_path = {certificate_path: "fullchain", key_path: "key"}
-    if use or _check_key_availability(session, reference):
+    includes_key = _is_key_on_server(session.client, reference) if use else _check_key_availability(session, reference)
+    if includes_key:
         _confirm_overwrite(session, part_by_path, yes=yes)  # a dry run or a declined question is no download
         key, fullchain = _fetch_key_and_chain(session, reference, use)
     else:
-        key = b""
-        fullchain = _fetch_public_part(session.client, reference, "fullchain")
-        _reject_foreign_key_file(key_path, fullchain)
+        if os.path.lexists(key_path):
+            _reject_foreign_key_file(key_path, _fetch_for_comparison(session.client, reference))
         del part_by_path[key_path]
         _confirm_overwrite(session, part_by_path, yes=yes)
+        key = b""
+        fullchain = _fetch_public_part(session.client, reference, "fullchain", use)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -200,10 +202,14 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, u
     _print_renewal_reminder(session, reference)
 
 
+def _is_key_on_server(client: ApiClient, reference: CertificateRef) -> bool:
+    return bool(client.get("/certificates/details", reference.query)["key_source"] == "server")
+
+
 def _check_key_availability(session: Session, reference: CertificateRef) -> bool:
     """Return True if the private key can be downloaded. Tell an administrator why not."""
     if _has_token_of_owner(session, reference):
-        return bool(session.client.get("/certificates/details", reference.query)["key_source"] == "server")
+        return _is_key_on_server(session.client, reference)
     refusal = _explain_refusal_of_api_key(session.client, reference)
     if refusal:
         print_note(f"The private key is not included: {refusal}.")
@@ -274,20 +280,29 @@ def _fetch_pair_with_token(client: ApiClient, reference: CertificateRef) -> tupl
 def _fetch_combined_file(client: ApiClient, reference: CertificateRef, use: JsonObject) -> tuple[bytes, bytes]:
     """Return the key and the full chain, from one response."""
     body = {**reference.body, **use, "combined": True}
-    content = _post_key_download(client, "/certificates/key", reference, body)
+    content = _post_download(client, "/certificates/key", reference, body)
     key, first_line, rest = content.partition(b"-----BEGIN CERTIFICATE-----")
     return key, first_line + rest
 
 
-def _post_key_download(client: ApiClient, path: str, reference: CertificateRef, body: JsonObject) -> bytes:
+def _post_download(client: ApiClient, path: str, reference: CertificateRef, body: JsonObject) -> bytes:
     def download(fields: JsonObject) -> bytes:
         return client.request("POST", path, query={"owner": reference.owner}, body=fields).content
 
     return send_with_address_confirmation(download, body)
 
 
-def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) -> bytes:
+def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str, use: JsonObject) -> bytes:
+    if use:
+        return _post_download(client, "/certificates/download", reference, {**reference.body, **use, "part": part})
     return client.request("GET", "/certificates/download", query={**reference.query, "part": part}).content
+
+
+def _fetch_for_comparison(client: ApiClient, reference: CertificateRef) -> bytes:
+    """Return the certificate with a request that the server does not count as the download of a copy."""
+    if _is_key_on_server(client, reference):
+        return _fetch_public_part(client, reference, "leaf", {})
+    return str(client.get(reference.path, reference.query)["cert"]).encode()
 
 
 def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: JsonObject) -> tuple[bytes, bytes]:
@@ -306,4 +321,4 @@ def _fetch_pkcs12(
     client: ApiClient, reference: CertificateRef, password: str, use: JsonObject, *, legacy: bool
 ) -> bytes:
     body = {**reference.body, **use, "password": password, "legacy": legacy}
-    return _post_key_download(client, "/certificates/pkcs12", reference, body)
+    return _post_download(client, "/certificates/pkcs12", reference, body)

@@ -354,6 +354,7 @@ def _print_agent_requirements(endpoint: JsonObject) -> None:
             f"The agent on {endpoint['agent']} has sent no result since the endpoint was saved or the cluster was "
             "started. The agent must be running and up to date, with a valid token. Checks start only if that host "
             f"is among {hosts} (see 'acme-manager host list'), and if common.endpoint_networks in its "
-            "client-config.yml includes the endpoint's address.",
+            "client-config.yml includes the endpoint's address. A token that is not from an install command must "
+            "cover the endpoint's name. If you have replaced the host's token, revoke the earlier token.",
             "yellow",
         )

@@ -98,6 +98,15 @@ class Viewer:
         return self.admin or self.auditor
 
     @property
+    def is_machine(self) -> bool:
+        """Whether the viewer has the token of an agent or an ACME client."""
+        return self.token is not None and not self.token.rules.may_be_person
+
+    def can_name_places(self, owner: str) -> bool:
+        """Return whether the viewer can say where downloaded copies of an owner's certificates are installed."""
+        return self.admin or (self.owner == owner and Scope.READ in self.scope and not self.is_machine)
+
+    @property
     def sees_all(self) -> bool:
         """Whether the viewer can see the certificates of all owners."""
         return self.is_admin_or_auditor or self.public

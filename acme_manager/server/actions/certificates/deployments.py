@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.paging import Page, PageRequest, SortKey, select_page
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_host_page_url
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
@@ -18,7 +18,7 @@ from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.status import Status, describe_client_copy, describe_download, describe_health
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.endpoints import is_visible_deployment
-from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.catalogue.views import CatalogueEntry
 from acme_manager.server.services.deployments.collector import Place
 from acme_manager.server.services.deployments.entries import (
@@ -66,16 +66,6 @@ async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: Page
     rows: list[DeploymentRow | HostRow] = [*others[:problem_count], *hosts, *others[problem_count:]]
     page = select_page(rows, get_sort_key, request)
     return page.convert_rows(lambda row: _build_host_row(row, entry.certificate) if isinstance(row, HostRow) else row)
-
-
-async def mark_copy_unused(viewer: Viewer, certificate_id: CertificateId, place: str) -> None:
-    """End the reminders for a downloaded copy. The caller checks the scope. Raises NotFound and NameNotAllowed."""
-    services = current_services()
-    caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
-    certificate = services.certificates.actions.get_for_change(certificate_id, caller)
-    current_request().set_audit_subject(certificate)
-    current_request().set_audit_detail(place)
-    await services.downloads.mark_unused(certificate, " ".join(place.split()), viewer.actor)
 
 
 async def _list_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> list[DeploymentRow]:

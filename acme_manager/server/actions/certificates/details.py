@@ -1,19 +1,17 @@
-"""Checks a viewer's rights for one certificate, and reads its details and files."""
+"""Checks a viewer's rights for one certificate, and reads its details."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
-from quart import Response
 
 from acme_manager.common.errors import (
     AcmeManagerError,
     CertificateNotFound,
     InvalidRequest,
-    StorageUnavailable,
 )
 from acme_manager.common.storage.records import limit_storage_wait
 from acme_manager.common.util.concurrency import map_concurrently
@@ -23,20 +21,12 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     certificate_from_json,
 )
-from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle
+from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.http_server.requests.request import current_request, current_services, record_certificate_fetch
-from acme_manager.server.http_server.responses.downloads import make_certificate_download
+from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 
-_PEM_END_LINE = "-----END CERTIFICATE-----\n"
-PEM_CONTENT_TYPE = "application/x-pem-file"
-_PEM_DOWNLOADS: Mapping[str, tuple[str, Callable[[str], str]]] = {
-    "leaf": (".crt", lambda text: "".join(text.partition(_PEM_END_LINE)[:2])),
-    "fullchain": (".fullchain.pem", str),
-    "chain": (".chain.pem", lambda text: text.partition(_PEM_END_LINE)[2]),
-}
 """The file extension of each download, and the function that extracts its content from the full chain."""
 
 
@@ -103,23 +93,6 @@ async def read_chain_and_versions(certificate_id: CertificateId) -> StoredChainA
         return StoredChainAndVersions(gone=True, read_error=str(error))
     chain, warnings = current or ((), ())
     return StoredChainAndVersions(chain=chain, warnings=warnings, versions=versions or (), read_error="; ".join(errors))
-
-
-async def download_pem_part(viewer: Viewer, certificate_id: CertificateId, part: str) -> Response:
-    """Return the certificate, its chain, or both as PEM. Raises InvalidRequest, and as `Viewer.require_scope` does."""
-    if part not in _PEM_DOWNLOADS:
-        raise InvalidRequest(f"'part' must be one of {', '.join(_PEM_DOWNLOADS)}", "part")
-    extension, extract = _PEM_DOWNLOADS[part]
-    viewer.require_scope(Scope.READ, certificate_id.owner, certificate_id.key)
-    stored = await current_services().certificates.actions.get(certificate_id, viewer.read_access)
-    record_certificate_fetch(stored.certificate, by=viewer.actor)
-    try:
-        content = extract(PemBundle.from_stored_certificate(stored).fullchain)
-    except ValueError as error:
-        raise StorageUnavailable(
-            f"the certificate '{certificate_id.key}' can't be read from storage: {error}. Try renewing the certificate"
-        ) from error
-    return make_certificate_download(stored, content.encode(), extension, PEM_CONTENT_TYPE)
 
 
 def get_last_requested_settings(certificate_id: CertificateId) -> Certificate:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from quart import Response
 
 from acme_manager.common.errors import AccessDenied, InvalidRequest, NotAuthenticated
@@ -11,26 +9,16 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.certificates import build_key_download_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle, export_stored_certificate_as_pkcs12
-from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, parse_place
 from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller
-from acme_manager.server.actions.certificates.details import PEM_CONTENT_TYPE
-from acme_manager.server.actions.endpoints import build_endpoint_for_certificate, ensure_monitored
+from acme_manager.server.actions.certificates.copies import PEM_CONTENT_TYPE, CopyUse, record_copy
 from acme_manager.server.http_server.requests.auth import confirm_user_key
-from acme_manager.server.http_server.requests.request import current_request, current_services, record_certificate_fetch
+from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.downloads import make_certificate_download
 from acme_manager.server.services.audit.context import store_audit_intent
 
 _KEY_IS_ON_HOST = (
     "the server has no private key for this certificate: the key was created on its host, and is only there"
 )
-
-
-class KeyUse(NamedTuple):
-    """Where a person installs a downloaded key, and the address to monitor there. All fields are optional."""
-
-    place: str
-    address: str
-    confirmed_addresses: tuple[str, ...]
 
 
 def gets_key_with_certificate(viewer: Viewer, owner: str) -> bool:
@@ -92,13 +80,13 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
 
 
 async def download_key_as_pem(
-    viewer: Viewer, certificate_id: CertificateId, use: KeyUse, *, combined: bool
+    viewer: Viewer, certificate_id: CertificateId, use: CopyUse, *, combined: bool
 ) -> Response:
     """Return the private key; with `combined`, followed by the full chain. Raises AccessDenied, InvalidRequest."""
     stored = await _fetch_with_private_key(viewer, certificate_id)
     if not stored.private_key:
         raise InvalidRequest(_KEY_IS_ON_HOST)
-    await _record_key_download(viewer, stored.certificate, use)
+    await record_copy(viewer, stored.certificate, use)
     if combined:
         content = PemBundle.from_stored_certificate(stored).combined
         return make_certificate_download(stored, content.encode(), ".combined.pem", PEM_CONTENT_TYPE)
@@ -106,28 +94,13 @@ async def download_key_as_pem(
 
 
 async def download_as_pkcs12(
-    viewer: Viewer, certificate_id: CertificateId, use: KeyUse, *, password: str, legacy: bool
+    viewer: Viewer, certificate_id: CertificateId, use: CopyUse, *, password: str, legacy: bool
 ) -> Response:
     """Return certificate, chain and private key in one password-protected file. Raises AccessDenied, InvalidRequest."""
     stored = await _fetch_with_private_key(viewer, certificate_id)
     content = export_stored_certificate_as_pkcs12(stored, password, legacy=legacy)
-    await _record_key_download(viewer, stored.certificate, use)
+    await record_copy(viewer, stored.certificate, use)
     return make_certificate_download(stored, content, ".p12", "application/x-pkcs12")
-
-
-async def _record_key_download(viewer: Viewer, version: Certificate, use: KeyUse) -> None:
-    """Record a download. With an address, call this on the leader. Raises InvalidRequest and Conflict."""
-    services = current_services()
-    place = parse_place(use.place)
-    if use.confirmed_addresses and not use.address:
-        raise InvalidRequest("'address' is missing: enter the address to monitor, or omit the confirmation", "address")
-    endpoint = build_endpoint_for_certificate(version, use.address, use.confirmed_addresses) if use.address else None
-    if endpoint is not None and not place:
-        place = endpoint.address[:MAX_PLACE_CHARACTERS]
-    if place:
-        services.activity.fetches.places.require_capacity(version, place)
-    endpoint_key = await ensure_monitored(viewer, endpoint) if endpoint is not None else ""
-    record_certificate_fetch(version, by=viewer.actor, has_key=True, place=place, endpoint_key=endpoint_key)
 
 
 async def _fetch_with_private_key(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:

@@ -10,7 +10,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.deployments.deployment import Evidence, PlaceKind, Replacer
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.server.actions.access.permissions import authenticate_api_caller
-from acme_manager.server.actions.certificates.deployments import DeploymentRow, mark_copy_unused
+from acme_manager.server.actions.certificates.copies import mark_copy_unused
+from acme_manager.server.actions.certificates.deployments import DeploymentRow
 from acme_manager.server.actions.schemas import DisplayStatusResponse, build_display_status, format_optional_time
 from acme_manager.server.api.certificates.ownership import OwnerQuery, authorize_and_set_request_owner
 from acme_manager.server.api.certificates.request_params import set_request_certificate_names
@@ -78,7 +79,8 @@ def build_place_response(row: DeploymentRow) -> PlaceResponse:
 async def forget_copy() -> Response:
     """Mark a downloaded copy of a certificate as no longer used.
 
-    The copy gets no more reminders, until the next download for its place. Requires the scope `update`.
+    The copy gets no more reminders, until the next download for its place. Requires the scope `update`. The
+    token of an agent or an ACME client is refused.
     """
     viewer = authenticate_api_caller()
     params = await read_json_body(ForgetCopyParams, strict=True)

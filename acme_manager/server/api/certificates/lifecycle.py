@@ -538,7 +538,7 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
     )
     stored = await _authorize_private_key(stored, viewer)
     has_key = bool(stored.private_key) and current_request().method != "HEAD"
-    record_certificate_fetch(stored.certificate, by=current_request().actor, has_key=has_key)
+    record_certificate_fetch(stored.certificate, by=current_request().actor, is_copy=has_key)
     return _build_json_response(stored, 200)
 
 

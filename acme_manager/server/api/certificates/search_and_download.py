@@ -32,11 +32,11 @@ from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
+from acme_manager.server.actions.certificates.copies import CopyUse, download_csr_copy, download_pem_part
 from acme_manager.server.actions.certificates.deployments import query_deployments
-from acme_manager.server.actions.certificates.details import download_pem_part, read_chain_and_versions
+from acme_manager.server.actions.certificates.details import read_chain_and_versions
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery, RenewalPlanResponse
 from acme_manager.server.actions.certificates.private_keys import (
-    KeyUse,
     download_as_pkcs12,
     download_key_as_pem,
     explain_unavailable_key,
@@ -66,9 +66,9 @@ from acme_manager.server.api.certificates.ownership import (
     parse_owner,
 )
 from acme_manager.server.api.certificates.schemas import OrderAttemptResponse
-from acme_manager.server.http_server.forwarding.forward import serve_on_leader
+from acme_manager.server.http_server.forwarding.forward import runs_on_leader, serve_on_leader
 from acme_manager.server.http_server.middleware import with_audit_action
-from acme_manager.server.http_server.openapi import ANY_CALLER, Csv, File, describe_route
+from acme_manager.server.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, File, describe_route
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import (
     MAX_INTEGER_PARAMETER,
@@ -234,8 +234,8 @@ class CertificateFileQuery(CertificateLookupQuery, frozen=True, kw_only=True):
 
 
 @attrs.frozen(kw_only=True)
-class KeyUseParams(RenewParams):
-    """The fields that all downloads of a private key share."""
+class CopyUseParams(RenewParams):
+    """The fields that all downloads of a copy share."""
 
     place: str = ""
     address: str = ""
@@ -243,7 +243,7 @@ class KeyUseParams(RenewParams):
 
 
 @attrs.frozen(kw_only=True)
-class Pkcs12Params(KeyUseParams):
+class Pkcs12Params(CopyUseParams):
     """The body of POST `/api/v1/certificates/pkcs12`: a certificate by `name`, or by `issuer` and `domain`.
 
     `password` protects the file. `legacy` selects the weak encryption that old Windows and Java versions need.
@@ -256,7 +256,7 @@ class Pkcs12Params(KeyUseParams):
 
 
 @attrs.frozen(kw_only=True)
-class KeyDownloadParams(KeyUseParams):
+class KeyDownloadParams(CopyUseParams):
     """The body of POST `/api/v1/certificates/key`: a certificate by `name`, or by `issuer` and `domain`.
 
     With `combined`, the certificate and its chain follow the key.
@@ -265,6 +265,16 @@ class KeyDownloadParams(KeyUseParams):
     """
 
     combined: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class CsrCopyParams(CopyUseParams):
+    """The body of POST `/api/v1/certificates/download`: a certificate by `name`, or by `issuer` and `domain`.
+
+    `part` is `leaf` or `fullchain`. `place`, `address` and `confirmed_addresses` are as for the download of a key.
+    """
+
+    part: str = "fullchain"
 
 
 class KeyAccessResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -393,6 +403,24 @@ async def download_certificate() -> Response:
     return await download_pem_part(viewer, certificate_id, parse_query(CertificateFileQuery).part or "fullchain")
 
 
+@routes.post("/download")
+@describe_route(
+    {200: File}, body=CsrCopyParams, query=OwnerQuery, security=ANY_CALLER, problems=(*WRITE_PROBLEMS, 403, 404, 409)
+)
+@runs_on_leader("certificate.download")
+async def download_certificate_for_place() -> Response:
+    """Download the certificate for your own CSR, and record where you install the file.
+
+    A token needs the scope `read`. The token of an agent or an ACME client is refused.
+    """
+    viewer = await require_viewer()
+    params = await read_json_body(CsrCopyParams, strict=True)
+    certificate_id = params.to_certificate_id(authorize_and_set_request_owner(viewer, Scope.READ))
+    current_request().set_audit_subject(certificate_id)
+    use = CopyUse(params.place, params.address, params.confirmed_addresses)
+    return await download_csr_copy(viewer, certificate_id, use, params.part)
+
+
 @routes.get("/key-access")
 @describe_route(
     {200: KeyAccessResponse}, query=CertificateLookupQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
@@ -442,10 +470,10 @@ async def download_certificate_as_pkcs12() -> Response:
 
 
 async def _serve_key_download(
-    viewer: Viewer, params: KeyUseParams, download: Callable[[Viewer, CertificateId, KeyUse], Awaitable[Response]]
+    viewer: Viewer, params: CopyUseParams, download: Callable[[Viewer, CertificateId, CopyUse], Awaitable[Response]]
 ) -> Response:
     """Serve a token on this node. The leader stores a place, and the audit entry of an administrator's download."""
-    use = KeyUse(params.place, params.address, params.confirmed_addresses)
+    use = CopyUse(params.place, params.address, params.confirmed_addresses)
     certificate_id = params.to_certificate_id(parse_optional_owner(viewer))
     current_request().set_audit_subject(certificate_id)
     if not (viewer.admin or use.place or use.address):

@@ -27,7 +27,7 @@ from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, buil
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.tokens.service import Tokens
-from acme_manager.server.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM
+from acme_manager.server.services.activity.fetches import MANUAL_DOWNLOAD_PROGRAM, product_from_user_agent
 from acme_manager.server.services.audit.change import AuditedChange
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.wiring import Services
@@ -324,24 +324,39 @@ def describe_client_address() -> str:
 
 
 def record_certificate_fetch(
-    version: Certificate, by: str, *, has_key: bool = False, place: str = "", endpoint_key: str = ""
+    version: Certificate,
+    by: str,
+    *,
+    is_copy: bool = False,
+    is_for_own_csr: bool = False,
+    place: str = "",
+    endpoint_key: str = "",
 ) -> None:
-    """Record that the sender of the current request has fetched a version. Only a person names a `place`."""
+    """Record that the sender of the current request has fetched a version. Only a person names a `place`.
+
+    A download with `is_copy` gets reminders. With `is_for_own_csr`, only a person's download does: a script that
+    fetches a certificate without its key may just monitor the certificate.
+    """
     request = current_request()
     services = current_services()
     user_agent = request.headers.get("User-Agent", "")
     # The header alone doesn't identify a browser: PowerShell scripts also claim to be Mozilla.
-    is_web_ui = request.path.startswith("/ui/") and (has_key or user_agent.startswith("Mozilla/"))
-    if place or is_web_ui or user_agent.endswith(" (interactive)"):
+    is_web_ui = request.path.startswith("/ui/") and (is_copy or user_agent.startswith("Mozilla/"))
+    token = services.state.tokens.get(by.removeprefix("token "))
+    may_be_person = token is None or token.rules.may_be_person
+    if may_be_person and (place or is_web_ui or user_agent.endswith(" (interactive)")):
+        is_copy = is_copy or is_for_own_csr
         user_agent = MANUAL_DOWNLOAD_PROGRAM
         place = place or f"Download by {request.purpose or by.removeprefix('oidc ')}"[:MAX_PLACE_CHARACTERS].strip()
+    elif product_from_user_agent(user_agent) == MANUAL_DOWNLOAD_PROGRAM:  # only the server assigns this name
+        user_agent = ""
     now = to_unix_milliseconds(services.clock.now())
     services.activity.fetches.record_fetch(
         version.id,
         by=by,
         address=describe_client_address(),
         user_agent=user_agent,
-        key_copy=build_key_copy(version, now, place, endpoint_key) if has_key else None,
+        key_copy=build_key_copy(version, now, place, endpoint_key) if is_copy else None,
     )
 
 

@@ -1,4 +1,4 @@
-"""Stores the places for which people have downloaded a private key, until the downloaded versions have lapsed."""
+"""Stores the places for which people have downloaded a copy, until the downloaded versions have lapsed."""
 
 from __future__ import annotations
 

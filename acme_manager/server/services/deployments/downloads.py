@@ -84,7 +84,7 @@ class DownloadedCopies:
                 await self._places.mark_unused(certificate, key_copy, entry.last_seen or now, by)
                 return
         if not followed:
-            raise NotFound("the certificate has no downloaded copy with a private key: check the certificate's name")
+            raise NotFound("the certificate has no downloaded copy with reminders: check the certificate's name")
         places = format_truncated_name_list([f"'{entry.place}'" for entry in followed])
         raise NotFound(f"the certificate has no downloaded copy in this place: use one of the places {places}")
 

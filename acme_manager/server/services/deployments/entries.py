@@ -95,7 +95,7 @@ def build_caller_deployment(fetch: CertificateFetch, certificate: Certificate) -
 
 
 def build_place_deployment(record: PlaceRecord) -> Deployment:
-    """Return the place for which a person has downloaded a private key."""
+    """Return the place for which a person has downloaded a copy."""
     key_copy = record.key_copy
     return Deployment(
         kind=PlaceKind.MANUAL_DOWNLOAD,

@@ -5,6 +5,8 @@ Everyone who may read a certificate can download it as PEM. For keys, see action
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 from quart import Blueprint, Response
 
@@ -12,10 +14,14 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.deployments.deployment import PlaceKind
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.actions.certificates.deployments import mark_copy_unused
-from acme_manager.server.actions.certificates.details import download_pem_part
+from acme_manager.server.actions.certificates.copies import (
+    CopyUse,
+    download_csr_copy,
+    download_pem_part,
+    mark_copy_unused,
+    require_copy_access,
+)
 from acme_manager.server.actions.certificates.private_keys import (
-    KeyUse,
     download_as_pkcs12,
     download_key_as_pem,
     require_private_key_access,
@@ -41,24 +47,38 @@ async def download_certificate_pem() -> Response:
     )
 
 
+@form_page(routes, "certificate-copy")
+async def show_csr_copy_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask where the certificate for a person's own CSR goes."""
+    return await _render_download_form("certificates/copy.html", require_copy_access, viewer, form, error)
+
+
+@show_csr_copy_form.on_submit("certificate.download")
+async def submit_csr_copy(viewer: Viewer, form: Form) -> Response:
+    """Return the certificate and its chain as PEM; with `leaf`, only the certificate."""
+    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
+    part = "leaf" if form.is_checked("leaf") else "fullchain"
+    return await download_csr_copy(viewer, certificate_id, _parse_copy_use(form), part)
+
+
 @form_page(routes, "certificate-key")
 async def show_key_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask where the private key goes."""
-    return await _render_download_form("certificates/key.html", viewer, form, error)
+    return await _render_download_form("certificates/key.html", require_private_key_access, viewer, form, error)
 
 
 @show_key_form.on_submit("key.download")
 async def download_private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    use = KeyUse(form["place"], form["address"], form.get_words("confirmed_addresses"))
+    use = _parse_copy_use(form)
     return await download_key_as_pem(viewer, certificate_id, use, combined=form.is_checked("combined"))
 
 
 @form_page(routes, "certificate-pkcs12")
 async def show_pkcs12_password_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for a password for the PKCS#12 file, and where the file goes."""
-    return await _render_download_form("certificates/pkcs12.html", viewer, form, error)
+    return await _render_download_form("certificates/pkcs12.html", require_private_key_access, viewer, form, error)
 
 
 @show_pkcs12_password_form.on_submit("key.download")
@@ -66,7 +86,7 @@ async def download_pkcs12(viewer: Viewer, form: Form) -> Response:
     """Return certificate, chain and private key in one password-protected file."""
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
     password = form.sent.get("password", "")  # not stripped: a password may begin or end with a space
-    use = KeyUse(form["place"], form["address"], form.get_words("confirmed_addresses"))
+    use = _parse_copy_use(form)
     return await download_as_pkcs12(viewer, certificate_id, use, password=password, legacy=form.is_checked("old"))
 
 
@@ -78,11 +98,21 @@ async def submit_forget_copy(viewer: Viewer, form: Form) -> Response:
     return redirect_to(build_certificate_page_url(certificate.id, tab="deployments", flash="copy-forgotten"))
 
 
-async def _render_download_form(template: str, viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+def _parse_copy_use(form: Form) -> CopyUse:
+    return CopyUse(form["place"], form["address"], form.get_words("confirmed_addresses"))
+
+
+async def _render_download_form(
+    template: str,
+    require_access: Callable[[Viewer, str], None],
+    viewer: Viewer,
+    form: Form,
+    error: BaseException | None,
+) -> Response:
     """Show a form that suggests the known places, and starts with the only place that needs a new file."""
     services = current_services()
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    require_private_key_access(viewer, certificate_id.owner)
+    require_access(viewer, certificate_id.owner)
     certificate = services.certificates.actions.get_metadata(certificate_id, viewer.read_access)
     copies = [
         status

@@ -11,6 +11,7 @@ from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import can_move_from_issuer
+from acme_manager.server.actions.certificates.copies import can_download_csr_copy
 from acme_manager.server.actions.certificates.private_keys import explain_unavailable_key
 from acme_manager.server.services.catalogue.views import CatalogueEntry
 
@@ -19,6 +20,7 @@ class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):
     """What a viewer can do with a certificate at the moment."""
 
     download: bool
+    download_csr_copy: bool
     download_key: bool
     key_refusal: str  # why the viewer can't download the private key
     update: bool
@@ -39,6 +41,7 @@ def list_permitted_certificate_actions(viewer: Viewer, entry: CatalogueEntry, *,
     key_refusal = explain_unavailable_key(viewer, certificate)
     return PermittedActions(
         download=not viewer.public and viewer.has_scope(Scope.READ, certificate.owner),
+        download_csr_copy=has_session and can_download_csr_copy(viewer, certificate),
         download_key=has_session and not key_refusal,
         key_refusal=key_refusal,
         update=may_update,

@@ -29,6 +29,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /certificate": [DETAILS, "GET /certificate/attempts", "GET /approvals/queued"],
     "GET /certificate-file": ["GET /certificates/download"],
     "POST /certificate-forget-copy": ["POST /certificate/forget-copy"],
+    "POST /certificate-copy": ["POST /certificates/download"],
     "POST /certificate-key": ["POST /certificates/key"],
     "POST /certificate-pkcs12": ["POST /certificates/pkcs12"],
     "GET /certificate-request": ["GET /certificates/options"],

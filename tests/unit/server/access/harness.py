@@ -74,6 +74,7 @@ from tests.unit.server.acme_server.harness import (
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.hosts.migrating_host import MigratingHost, propose
 from tests.unit.server.services.audit.sample_entries import plant_entry
+from tests.unit.server.services.certificates.helpers import csr_for as build_api_csr
 from tests.unit.server.services.harness import NOW, MovableClock, certificate_params
 
 DOMAIN = "store.shop.example"
@@ -338,6 +339,11 @@ def _report(scene: Scene, sender: str) -> None:
 async def given_named_certificate(scene: Scene) -> None:
     """A certificate with the name `web`, to which the host is not enrolled."""
     await scene.services.certificates.actions.request(scene.plain_token, certificate_params(domain=DOMAIN, name="web"))
+
+
+async def given_certificate_for_csr(scene: Scene) -> None:
+    params = certificate_params(name="printer", domain=DOMAIN, csr=build_api_csr(DOMAIN))
+    await scene.services.certificates.actions.request(scene.plain_token, params)
 
 
 async def given_pending_csr(scene: Scene) -> None:

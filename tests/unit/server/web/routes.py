@@ -141,6 +141,7 @@ GETS: Mapping[str, Get] = {
         who=Role.SCOPED, query=_PLAIN | {"part": "leaf"}, about_one=True, html=False
     ),
     "ui_certificate_downloads.show_pkcs12_password_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_certificate_downloads.show_csr_copy_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
     "ui_certificate_downloads.show_key_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
     "ui_certificate.show_revoke_earlier_versions_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_operations.show_bulk_operations_page": Get(who=Role.ADMIN),
@@ -281,6 +282,7 @@ POSTS: Mapping[str, Post] = {
     "ui_operations.submit_pause_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
     "ui_operations.submit_resume_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
     "ui_operations.submit_abort_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}", "typed": "abort"}),
+    "ui_certificate_downloads.submit_csr_copy": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate_downloads.download_private_key": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate_downloads.download_pkcs12": Post(
         who=Role.SCOPED, fields=_PLAIN | {"password": "a password of some length"}

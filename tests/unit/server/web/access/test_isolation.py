@@ -161,7 +161,7 @@ async def test_missing_scope_hides_button_and_is_refused() -> None:
         reader = await owner(api, Scope.READ)
         token = (await reader.get()).form("logout").values["form_token"]
         before = snapshot(api)
-        allowed = {"certificate-key", "certificate-pkcs12", "findings-add", "logout"}
+        allowed = {"certificate-copy", "certificate-key", "certificate-pkcs12", "findings-add", "logout"}
         for path, route in get_routes(api):
             page = await reader.get(address_of(path, route, ALICE.place)) if path != "events" else None
             if page is None or not route.html or page.status != 200 or path.startswith("login"):
