@@ -66,6 +66,9 @@ common:
   # make the server connect to any port in these networks. Default: none.
   # endpoint_networks: [10.0.4.0/24]
 
+  # If true, the server monitors each name that an agent has verified, as a visitor reaches it. `init` sets true.
+  # automatic_endpoints: false
+
   # If true, administrators can monitor a device in any private network, after confirming its addresses. `init` sets true.
   # admin_lan_endpoints: false
 

@@ -31,7 +31,7 @@ _BENCHES = {
     "agents": "time until hosts serve renewed certificates",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
-    "endpoints": "orders and pages while 5,000 endpoints are checked, half of them hanging",
+    "endpoints": "CPU time of routine checks; orders and pages while 5,000 endpoints are checked, half hanging",
     "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
     "ui": "pages of the web UI in a browser",
     "journeys": "how much code, and how many requests, a certificate takes",

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from acme_manager.admin_cli.address_confirmation import confirm_address_option
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import host_migration
@@ -24,6 +25,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
+from acme_manager.admin_cli.lan_names import offer_lan_checks
 from acme_manager.admin_cli.object_names import format_id, format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
@@ -235,8 +237,11 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     help="What will use the certificate: see `host targets`. Default: a question on a terminal, otherwise web-server.",
 )
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
+@confirm_address_option
 @click.pass_obj
-def add_host(session: Session, /, target: str | None, unattended: bool, **selection: Any) -> None:
+def add_host(
+    session: Session, /, target: str | None, unattended: bool, confirmed_addresses: tuple[str, ...], **selection: Any
+) -> None:
     """Print the install command that adds a host.
 
     Without CERTIFICATE, the host proposes a certificate for each of its sites, including those of certbot, acme.sh and
@@ -251,6 +256,11 @@ def add_host(session: Session, /, target: str | None, unattended: bool, **select
     if selection["certificate"] is None:
         if target is not None:
             raise InvalidInput("--target needs a certificate", "Add CERTIFICATE, or omit --target.")
+        if confirmed_addresses:
+            raise InvalidInput(
+                "--confirm-address needs a certificate",
+                "Omit the option, and run 'acme-manager endpoint confirm CERTIFICATE' after the migration.",
+            )
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
         host_migration.start_migration(session, request, unattended=unattended, wait=wait)
         return
@@ -258,10 +268,12 @@ def add_host(session: Session, /, target: str | None, unattended: bool, **select
         raise InvalidInput(
             "--names, --names-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
-    _add_host_to_certificate(session, target, unattended, **selection)
+    _add_host_to_certificate(session, target, unattended, confirmed_addresses, **selection)
 
 
-def _add_host_to_certificate(session: Session, /, target: str | None, unattended: bool, **selection: Any) -> None:
+def _add_host_to_certificate(
+    session: Session, /, target: str | None, unattended: bool, confirmed_addresses: tuple[str, ...], **selection: Any
+) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
     if target is None and can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json):
@@ -277,6 +289,8 @@ def _add_host_to_certificate(session: Session, /, target: str | None, unattended
             raise InvalidInput(
                 f"the target '{target}' has no install command", "Leave out --unattended to see the steps."
             )
+        if confirmed_addresses and not has_install_command:
+            raise InvalidInput(f"the target '{target}' has no install command", "Leave out --confirm-address.")
         print_target_notes(setup["target"])
         if not has_install_command:
             session.print_details(setup, print_guides)
@@ -284,6 +298,7 @@ def _add_host_to_certificate(session: Session, /, target: str | None, unattended
         body = {**body, "target": target}
         if setup["target"]["group"] == "remote":
             place = "a nearby Linux host"
+    offer_lan_checks(client, reference.id, confirmed_addresses, may_ask=not (unattended or session.json))
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     for warning in enrollment.get("warnings", ()):  # an older server does not send the field
         print_note(warning, "yellow")

@@ -142,12 +142,13 @@ def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[Manual
 def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
     """Return the request body. Optional details of hundreds of certificates must not get the report rejected."""
     without_services = report.without_services()
-    for candidate in (report, without_services):
+    without_sites = without_services.without_verified_sites()
+    for candidate in (report, without_services, without_sites):
         body = host_report.host_report_to_json(candidate)
         text = json.dumps(body, separators=(",", ":"))
         if len(text) <= _MAX_BYTES_WITH_FACTS and text.count("{") <= MAX_BODY_OBJECTS:
             return body
-    return host_report.host_report_to_json(without_services.without_facts().without_expiry())
+    return host_report.host_report_to_json(without_sites.without_facts().without_expiry())
 
 
 class HostReportSender:
@@ -241,6 +242,7 @@ def _build_certificate_report_entry(
         unseen=sanitize_report_text(probe_result.message)
         if probe_result is not None and probe_result.unverified
         else "",
+        verified_sites=probe_result.verified_sites[: host_report.MAX_VERIFIED_SITES] if probe_result else (),
         listed=request is not None,
         only_installs=only_installs,
         extra_names=_join_names_within_limit(state.entry.lost_names) if state.entry else "",

@@ -16,6 +16,7 @@ from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import (
     TlsProbeResult,
+    format_verified_sites,
     get_fault_code,
     make_client_only_result,
     make_unverified_result,
@@ -78,6 +79,11 @@ def _combine_successes(
         message = installed.describe_missing_chain(leaf, f"for {names}, {service}", now)
         if message:
             faults.append(_build_fault(ServiceFaultCode.MISSING_CHAIN, group, message))
+    sites = {
+        site
+        for observation in observations
+        for site in format_verified_sites(observation.name, observation.listener.port, observation.protocol)
+    }
     return TlsProbeResult(
         ok=True,
         status=observations[0].status,
@@ -85,6 +91,7 @@ def _combine_successes(
         serial=installed.serial,
         not_after=installed.ends,
         faults=tuple(faults),
+        verified_sites=tuple(sorted(sites)),
     )
 
 

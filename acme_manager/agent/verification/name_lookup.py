@@ -1,21 +1,24 @@
-"""Finds the names that DNS sends to an address of a web server at which only other sites are configured."""
+"""Asks DNS which names visitors request: names without a site at their address, and names that are retired."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_address
+from itertools import product
 
 import trio
 
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.agent.verification.sites import HostSites, select_external_addresses
+from acme_manager.common.net.errors import is_missing_dns_record
 from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _LOOKUP_TIMEOUT_SECONDS = 10.0  # for all names
 _MAX_CONCURRENT_LOOKUPS = 16
-_NO_RECORD_ERRORS = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 _FAMILY_BY_IP_VERSION = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 # A name and an IP version. Versions are looked up separately, because an IPv4 line in /etc/hosts would hide IPv6.
@@ -40,6 +43,34 @@ async def require_names_at_resolved_addresses(host: HostSites, installed: Instal
             sites.require_name(name, address)
 
 
+async def omit_retired_names(
+    observations: Mapping[str, Sequence[ServedCertificateObservation]], installed: InstalledCertificateIndex
+) -> Mapping[str, Sequence[ServedCertificateObservation]]:
+    """Return the observations, by identity, without the sites whose name has left both its certificate and DNS.
+
+    No visitor reaches such a site. The host's resolver is believed only if it has a public address for a name that the
+    certificate still serves: clients in a private network may use another resolver, or a hosts file.
+    """
+    names_by_identity = {}
+    for identity, observed in observations.items():
+        names = list_hostnames_to_probe({observation.name for observation in observed})
+        hostnames = {name for name in names if not name.startswith("*")}
+        removed = {name for name in hostnames if not is_name_covered(installed.leaves[identity].names, name)}
+        if removed:
+            names_by_identity[identity] = (removed, hostnames - removed)
+    if not names_by_identity:
+        return observations
+    all_names = {name for removed, remaining in names_by_identity.values() for name in removed | remaining}
+    answers = await _look_up_addresses(list(product(all_names, _FAMILY_BY_IP_VERSION)))
+    kept = dict(observations)
+    for identity, (removed, remaining) in names_by_identity.items():
+        queries = product(remaining, _FAMILY_BY_IP_VERSION)
+        if any(ip_address(address).is_global for query in queries for address in answers.get(query, ())):
+            retired = {name for name in removed if answers.get((name, 4)) == answers.get((name, 6)) == ()}
+            kept[identity] = [observation for observation in kept[identity] if observation.name not in retired]
+    return kept
+
+
 async def _look_up_addresses(queries: Collection[_Query]) -> Mapping[_Query, Collection[str]]:
     """Return the addresses for each query. Queries that fail or time out are left out."""
     answers: dict[_Query, Collection[str]] = {}
@@ -49,7 +80,7 @@ async def _look_up_addresses(queries: Collection[_Query]) -> Mapping[_Query, Col
         try:
             records = await trio.socket.getaddrinfo(name, None, _FAMILY_BY_IP_VERSION[version], socket.SOCK_STREAM)
         except OSError as error:
-            if error.errno in _NO_RECORD_ERRORS:
+            if is_missing_dns_record(error):
                 answers[query] = ()
         else:
             answers[query] = {str(address[0]) for *_, address in records}

@@ -40,6 +40,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     is_current: bool = False  # `leaf` is the installed certificate, even if that has expired
     hides_installed: bool = False  # the service also has the installed certificate, but clients prefer `leaf`
     site_match: SiteMatch = SiteMatch.LISTED
+    protocol: str = ""  # for STARTTLS
     shadowing: str = ""  # why another site answers for the name, and the fix
     folder: str = "certificate_dir"  # with the files that the service should use
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
@@ -70,6 +71,7 @@ class PortAnswers:
     installed: InstalledCertificateIndex
     judge: CertificateJudge
     sites: PortSites
+    protocol: str = ""  # for STARTTLS
 
     def evaluate(self) -> Iterator[ServedCertificateObservation]:
         """Yield the observations that concern installed certificates."""
@@ -154,6 +156,7 @@ class PortAnswers:
             leaf=replace(leaf, chain_fault=verdict.chain_fault),
             status=status,
             verdict=verdict,
+            protocol=self.protocol,
             site_match=self.sites.match_site(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             other_file=""

@@ -72,6 +72,7 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     not_after: datetime | None = None
     verdicts: tuple[Verdict, ...] = ()  # on the served certificates that have led to this result
     faults: tuple[ServiceFault, ...] = ()
+    verified_sites: tuple[str, ...] = ()  # where the expected certificate is served, as `name:port[/protocol]`
 
     def list_faults(self) -> tuple[ServiceFault, ...]:
         """Return the failing places. A failure without further facts counts as one place."""
@@ -110,7 +111,15 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
         worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")
     notes = dict.fromkeys(note for result in results for note in result.notes)
     verdicts = dict.fromkeys(verdict for result in results for verdict in result.verdicts)
-    return replace(worst, notes=tuple(notes), verdicts=tuple(verdicts), faults=tuple(faults))
+    sites = tuple(sorted({site for result in results for site in result.verified_sites}))
+    return replace(worst, notes=tuple(notes), verdicts=tuple(verdicts), faults=tuple(faults), verified_sites=sites)
+
+
+def format_verified_sites(name: str, port: int, protocol: str) -> tuple[str, ...]:
+    """Return the entry of `verified_sites` for a requested name; nothing if visitors can't look the name up in DNS."""
+    if name.startswith("*") or not list_hostnames_to_probe([name]):
+        return ()
+    return (str(ProbeTarget(host=name, port=port, protocol=protocol)),)
 
 
 def get_fault_code(status: ServedNameStatus) -> ServiceFaultCode:
@@ -427,6 +436,7 @@ def _evaluate_served_certificate(
             not_after=served.ends,
             verdicts=(verdict,),
             faults=faults,
+            verified_sites=format_verified_sites(name, check.port, check.protocol),
         )
     has_wrong_name = verdict.has(VerdictCode.WRONG_NAME)
     is_rejected_site = name in expectation.site_names and status is ServedNameStatus.FOREIGN and verdict.is_rejected

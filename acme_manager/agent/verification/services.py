@@ -32,7 +32,7 @@ from acme_manager.agent.verification.listeners import (
     has_been_reloaded,
 )
 from acme_manager.agent.verification.lost_sites import find_config_of_port, find_sites_without_tls, select_served_names
-from acme_manager.agent.verification.name_lookup import require_names_at_resolved_addresses
+from acme_manager.agent.verification.name_lookup import omit_retired_names, require_names_at_resolved_addresses
 from acme_manager.agent.verification.observations import PortAnswers, ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
@@ -152,6 +152,7 @@ class LocalServiceProber:
         with trio.move_on_at(deadline):
             await self._probe_ports(installed, judge, list(self._probes.values()))
         observations = await self._evaluate_responses(installed, judge)
+        observations = await omit_retired_names(observations, installed)
         self.outdated_identities = frozenset(
             identity
             for identity in observations
@@ -427,7 +428,7 @@ def _collect_answers(
     if probes.target.protocol in SINGLE_CERTIFICATE_PROTOCOLS and leaves_by_name:
         leaves_by_name = dict.fromkeys([NO_NAME, *sorted(required_names)], leaves_by_name[NO_NAME])
     required_names = required_names | _find_rejected_sni_names(leaves_by_name, sites, installed, judge)
-    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, judge, sites)
+    return PortAnswers(probes.listener, leaves_by_name, required_names, installed, judge, sites, probes.target.protocol)
 
 
 def _find_rejected_sni_names(

@@ -211,6 +211,7 @@ class CommonConfig:
     issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints
+    automatic_endpoints: bool = False  # true: monitor the names that agents have verified; `init` writes true
     admin_lan_endpoints: bool = False  # true: administrators can confirm LAN addresses; `init` writes true
     endpoint_allow_public: bool = True  # false: only `endpoint_networks`
     endpoint_ca_bundle: CertificateFile = None  # PEM; trusted at endpoints beside the system's roots and private CAs

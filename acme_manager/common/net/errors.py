@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import os
 import re
+import socket
 import ssl
 from collections.abc import Iterator
 
@@ -81,3 +82,8 @@ def describe_html_page(content_type: str, body: str) -> str:
     title_match = re.search(r"<title[^>]*>([^<]*)<", body, re.IGNORECASE)
     title = " ".join(html.unescape(title_match[1]).split())[:_MAX_TITLE_CHARS] if title_match else ""
     return f"the web page '{title}'" if title else "a web page"
+
+
+def is_missing_dns_record(error: BaseException) -> bool:
+    """Return True if DNS has answered that a name has no address, and False for any other failure of a lookup."""
+    return isinstance(error, socket.gaierror) and error.errno in {socket.EAI_NONAME, socket.EAI_NODATA}

@@ -171,6 +171,7 @@ DISCLOSURE = RecordKind("disclosed/{certificate}", OnRestore.KEEP)  # marks a pr
 ENDED_SESSION = RecordKind("ended-sessions/{until-digest}", OnRestore.REVERT)  # a web UI session that has logged out
 DOWNLOAD_PLACES = RecordKind("download-places/{shard}", OnRestore.REVERT)  # where people have installed keys
 ENDPOINT_RESULTS = RecordKind("endpoint-results/{shard}", OnRestore.REVERT)  # the last check of each endpoint
+ENDPOINT_NAMES = RecordKind("endpoint-names/{shard}", OnRestore.KEEP)  # the names with automatic endpoints
 ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner
 FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters
 HOST = RecordKind("hosts/{owner}/{host}", OnRestore.REVERT)  # a host's last report

@@ -11,7 +11,7 @@ from itertools import chain, zip_longest
 
 import trio
 
-from acme_manager.common.net.errors import iter_error_chain
+from acme_manager.common.net.errors import is_missing_dns_record, iter_error_chain
 from acme_manager.common.tls_probe.advice import describe_endpoint_failure
 from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.common.tls_probe.leaf import ECDSA, RSA, LeafCertificate
@@ -26,6 +26,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import (
     MAX_ADDRESSES_PER_ENDPOINT,
     MAX_CHAIN_CHARACTERS,
+    NAME_NOT_FOUND_ERROR,
     AddressProbeReport,
     EndpointProbeReport,
 )
@@ -70,6 +71,8 @@ class EndpointProber:
         except trio.TooSlowError:
             return EndpointProbeReport(error=f"DNS did not answer within {_RESOLUTION_TIMEOUT_SECONDS:.0f} s")
         except (OSError, ValueError) as error:
+            if is_missing_dns_record(error):
+                return EndpointProbeReport(error=NAME_NOT_FOUND_ERROR)
             return EndpointProbeReport(error=f"the name can't be resolved: {error}")
         selected = addresses[:MAX_ADDRESSES_PER_ENDPOINT]
         probe_address = partial(self._probe_address, endpoint, policy, confirmed, {RSA, ECDSA}.intersection(key_types))

@@ -216,6 +216,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "endpoint.monitor_certificate": AuditActionDescription(
         "Added endpoints for a certificate", _CERTIFICATE, "the port, the agent and the hosts"
     ),
+    "endpoint.confirm": AuditActionDescription(
+        "Confirmed LAN addresses for automatic endpoints", _CERTIFICATE, "the addresses, the ports and the names"
+    ),
     "endpoint.check": AuditActionDescription("Requested an endpoint check", "owner and endpoint"),
     "endpoint.remove": AuditActionDescription("Removed an endpoint", "owner and endpoint", "the endpoint's settings"),
     "host.redeliver": AuditActionDescription("Requested redeployment to a destination", "owner and name of the host"),

@@ -125,8 +125,8 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | an offboarding in progress has `demoted_uid`; older leaders would not finish the demotion |
 | 34 | certificates in host reports can name their `services`, only for display; older nodes work without this |
 | 34 | certificates in host reports can have `not_after`; older nodes ignore the field, and estimate the expiry |
+| 35 | reports have `verified_sites`, which become automatic endpoints; older leaders would not check them |
 | 35 | host reports identify their machine; older leaders would put two machines with one name back into one row |
-| 35 | endpoints can be automatic; older leaders would treat such an endpoint as a manual endpoint |
 | 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
 """
 

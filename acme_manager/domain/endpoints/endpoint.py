@@ -56,8 +56,12 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     @property
     def id(self) -> str:
         """A hash of the identifying settings, so that adding an endpoint twice creates one endpoint."""
-        identity = msgspec.json.encode([self.owner, self.host, self.port, self.server_name, self.agent])
-        return hashlib.blake2b(identity, digest_size=10).hexdigest()
+        return _hash_identity(self.owner, self.host, self.port, self.server_name, self.agent)
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the server has added the endpoint."""
+        return isinstance(self, AutomaticEndpoint)
 
     @property
     def key(self) -> str:
@@ -95,6 +99,29 @@ class MonitoredEndpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     def served_name(self) -> ServedName:
         """The owner and name that an access filter has to cover."""
         return ServedName(self.owner, self.requested_name)
+
+
+class AutomaticEndpoint(MonitoredEndpoint, frozen=True, kw_only=True, gc=False):
+    """An endpoint for a name that an agent has verified. It is derived from a `MonitoredName`, and never stored.
+
+    Any valid certificate may be served. Problems affect the health of `source_certificate`, which covers the name.
+    """
+
+    source_certificate: str
+
+    @property
+    def id(self) -> str:
+        """A hash that no manual endpoint has."""
+        return _hash_identity(self.owner, self.host, self.port)
+
+    @property
+    def manual_key(self) -> str:
+        """The key of the manual endpoint that makes the same check."""
+        return MonitoredEndpoint(owner=self.owner, host=self.host, port=self.port).key
+
+
+def _hash_identity(*settings: str | int) -> str:
+    return hashlib.blake2b(msgspec.json.encode(settings), digest_size=10).hexdigest()
 
 
 def format_host_and_port(host: str, port: int) -> str:

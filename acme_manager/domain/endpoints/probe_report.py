@@ -8,6 +8,7 @@ import msgspec
 from acme_manager.domain.audit.entries import sanitize_audit_text
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 
+NAME_NOT_FOUND_ERROR = "the name can't be resolved: DNS has no address for the name"
 MAX_ADDRESSES_PER_ENDPOINT = 16
 MAX_CHAIN_CHARACTERS = 56 * 1024  # the chains of all addresses fit into one request
 

@@ -41,6 +41,13 @@ class EndpointEvidence(enum.Enum):
     NOT_CHECKED = enum.auto()  # an endpoint has no complete check, so the deployment is not verified
 
 
+class Network(enum.StrEnum):
+    """The kind of address at which a handshake was made."""
+
+    PUBLIC = "public"
+    LAN = "lan"
+
+
 # Starts the reason of a problem that shares the code OUTDATED, because older nodes can't read new codes.
 MISSING_CERTIFICATE_PREFIX = "the expected certificate "
 
@@ -114,6 +121,7 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     error: str = ""  # why the last check has failed, for at least one address
     failures: int = 0  # in a row
     problems: tuple[EndpointProblem, ...] = ()
+    validated_in: Network | None = None  # where an automatic endpoint has had its last valid handshake
 
     @property
     def certificates(self) -> list[ServedCertificate]:
@@ -168,7 +176,7 @@ class EndpointState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     @property
     def is_complete(self) -> bool:
         """Whether the last check has validated the certificate of every address."""
-        return bool(self.checked_at) and not self.failures and not self.skipped_parts
+        return bool(self.checked_at) and not (self.failures or self.error or self.skipped_parts)
 
     def is_due(self, now: int) -> bool:
         """Return True if the endpoint should be checked now."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.portable.object_ids import append_owner
 from acme_manager.common.util.paging import SortKey
@@ -17,10 +18,12 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
+from acme_manager.domain.health.status import Status, describe_health
 
+HOST_ONLY_LABEL = "Checked only on the host"
 _MAX_ENDPOINTS_PER_ALERT = 5
 _RANK_BY_LEVEL = {level: rank for rank, level in enumerate(HealthLevel)}
 
@@ -38,14 +41,29 @@ class EndpointStatus(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True, gc
         return _RANK_BY_LEVEL[self.health.level], self.endpoint.title, self.endpoint.owner
 
     @property
+    def is_checked_only_on_host(self) -> bool:
+        """Whether this is an automatic endpoint without any valid handshake, which affects no alert or health."""
+        return self.endpoint.is_automatic and self.state.validated_in is None
+
+    @property
+    def display_status(self) -> Status:
+        """The status that people see."""
+        status = describe_health(self.health)
+        return replace(status, label=HOST_ONLY_LABEL) if self.is_checked_only_on_host else status
+
+    @property
     def certificate_keys(self) -> set[str]:
         """The keys of the managed certificates that the endpoint serves, or should serve."""
+        if isinstance(self.endpoint, AutomaticEndpoint):
+            return {self.endpoint.source_certificate}
         served = (certificate.managed for certificate in self.state.certificates)
         affected = (problem.certificate for problem in self.state.problems)
         return {self.endpoint.certificate, *served, *affected} - {""}
 
     def is_deployment_of(self, certificate_key: str) -> bool:
         """Return False if a service only sends a certificate as its default, for a name that the certificate lacks."""
+        if self.endpoint.is_automatic:
+            return certificate_key in self.certificate_keys
         problems = self.state.problems
         if certificate_key in {self.endpoint.certificate, *(problem.certificate for problem in problems)}:
             return True

@@ -28,6 +28,7 @@ MAX_UNDONE_ITEMS = 10
 MAX_CRLS = 100
 MAX_FAULTS = 20  # of one certificate
 MAX_SERVICES = 20  # of one certificate
+MAX_VERIFIED_SITES = 250  # of one certificate
 MAX_SITES_OR_PORTS = 100  # of one fault
 MAX_PENDING_TIME = timedelta(days=7)  # that a destination may take to apply a certificate
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
@@ -41,6 +42,7 @@ _MAX_CHARACTERS_BY_FIELD = {
     "certificate": MAX_REASON_CHARACTERS,
     "service": MAX_REASON_CHARACTERS,
     "sites": MAX_REASON_CHARACTERS,
+    "verified_sites": MAX_REASON_CHARACTERS,
     "names": MAX_NAMES_CHARACTERS,
     "extra_names": MAX_NAMES_CHARACTERS,
 }
@@ -144,6 +146,8 @@ class InstalledCertificate:
       `served` is no failure, in RFC 3339. A time more than 7 days ahead has no effect.
     - `services`: up to 20 services that use the certificate. The server only displays them: health and alerts follow
       from `served` and `unseen`, which cover all services. Earlier releases omit and ignore the field.
+    - `verified_sites`: up to 250 names and ports at which the agent has got the certificate, each as `name:port` or
+      `name:port/protocol`. The server may monitor the names that the certificate covers.
     """
 
     issuer: str = ""
@@ -162,6 +166,7 @@ class InstalledCertificate:
     extra_names: str = ""
     pending_until: str = ""
     services: tuple[ReportedService, ...] = ()
+    verified_sites: tuple[str, ...] = ()
 
     @property
     def endpoint(self) -> str:
@@ -296,6 +301,11 @@ class AgentHostReport:
     def without_pending_deliveries(self) -> AgentHostReport:
         """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
         certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates)
+
+    def without_verified_sites(self) -> AgentHostReport:
+        """Return the report without the sites, which the server then derives from the names of each certificate."""
+        certificates = tuple(attrs.evolve(installed, verified_sites=()) for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates)
 
     def without_expiry(self) -> AgentHostReport:
@@ -442,6 +452,11 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
         yield ValidationError(path + missing, f"'{path}{missing}' is missing: specify 'issuer' and 'domain', or 'name'")
     yield from _validate_texts_and_probe(installed, path)
     yield from _validate_services(installed.services, f"{path}services")
+    if len(installed.verified_sites) > MAX_VERIFIED_SITES:
+        field = f"{path}verified_sites"
+        yield ValidationError(field, f"'{field}' may have at most {MAX_VERIFIED_SITES} elements: send fewer")
+    for site in installed.verified_sites[:MAX_VERIFIED_SITES]:
+        yield from _validate_text_fields(path, {"verified_sites": site})
 
 
 def _validate_services(services: Collection[ReportedService], path: str) -> Iterable[ValidationError]:
@@ -507,6 +522,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         installed.keep_key,
         installed.extra_names,
         installed.pending_until,
+        installed.verified_sites,
         services,
     )
 

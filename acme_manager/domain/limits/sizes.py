@@ -67,6 +67,9 @@ MAX_ENDPOINTS = 10_000
 MAX_ENDPOINTS_PER_OWNER = 1000
 MAX_ENDPOINT_BYTES_PER_OWNER = 400 * KIB
 MAX_ADDRESS_LIST_BYTES = 256 * KIB  # of an import, with the other columns of a spreadsheet
+# Automatic endpoints have the same totals, but are counted apart.
+MAX_AUTOMATIC_ENDPOINTS_PER_HOST = 250
+MAX_AUTOMATIC_ENDPOINTS_PER_NAME = 10
 
 # Records that an owner leaves in storage.
 MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR = 1000  # for each team; members create every command manually in the web UI

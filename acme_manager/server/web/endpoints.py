@@ -12,6 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.common.tls_probe.starttls import STARTTLS_PROTOCOLS
 from acme_manager.common.util.paging import select_keyed_page, sort_with_keys
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.endpoints.status import split_monitorable_names
 from acme_manager.domain.health.health import HealthLevel
@@ -29,6 +30,7 @@ from acme_manager.server.actions.endpoints import (
     save_endpoint,
     search_endpoints,
 )
+from acme_manager.server.actions.lan_names import ConfirmLanNamesParams, confirm_lan_names, preview_lan_names
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
@@ -58,7 +60,8 @@ async def show_endpoints_page() -> Response:
     query = parse_query(EndpointsPageQuery)
     matches = await search_endpoints(viewer, query.q, query.owner, query.certificate)
     selected = [status for status in matches if query.health in {"", status.health.level}]
-    owners = sorted(current_services().endpoints.registry.endpoints.owners()) if viewer.sees_all else []
+    registry = current_services().endpoints.registry
+    owners = sorted({*registry.endpoints.owners(), *registry.names.table.owners()}) if viewer.sees_all else []
     return await render_page(
         "endpoints/list.html",
         viewer,
@@ -66,6 +69,7 @@ async def show_endpoints_page() -> Response:
         query=query,
         counts=Counter([status.health.level for status in matches]),
         levels=list(HealthLevel),
+        has_automatic_endpoints=current_services().settings.common.automatic_endpoints,
         owner_options=[(owner, owner) for owner in owners],
     )
 
@@ -190,6 +194,34 @@ async def submit_monitor_certificate(viewer: Viewer, form: Form) -> Response:
     )
     statuses, _skipped = await monitor_certificate(viewer, params)
     return redirect_to("endpoints", certificate=statuses[0].endpoint.certificate, flash="endpoint-saved")
+
+
+@form_page(routes, "endpoints-lan")
+async def show_lan_names_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the names, addresses and ports on the LAN that an administrator can confirm for a certificate."""
+    viewer.require_admin()
+    certificate = find_certificate(viewer, form.sent.get("certificate", ""))
+    return await render_page(
+        "endpoints/lan.html",
+        viewer,
+        failure=error,
+        certificate=certificate,
+        lan_names=await preview_lan_names(viewer, certificate),
+        standard_ports=STANDARD_PORTS,
+        is_enabled=current_services().endpoints.lan_names.is_enabled,
+    )
+
+
+@show_lan_names_form.on_submit("endpoint.confirm")
+async def submit_confirm_lan_names(viewer: Viewer, form: Form) -> Response:
+    """Let automatic endpoints check the displayed names at the displayed addresses."""
+    params = ConfirmLanNamesParams(
+        certificate=form.sent.get("certificate", ""),
+        names=form.get_words("names"),
+        confirmed_addresses=form.get_words("confirmed_addresses"),
+    )
+    await confirm_lan_names(viewer, params)
+    return redirect_to("endpoints", certificate=params.certificate, flash="endpoint-confirmed")
 
 
 @form_page(routes, "endpoint-remove")

@@ -131,6 +131,7 @@ def _endpoint_scenes(admin: BrowserUser, owner: BrowserUser) -> Iterator[Scene]:
     yield Scene("endpoints-import", admin, "endpoints-import")
     yield Scene("endpoint-add", admin, "endpoint-form")
     yield Scene("endpoint-remove", owner, f"endpoint-remove?id={endpoint_id}")
+    yield Scene("endpoints-lan", admin, "endpoints-lan?certificate=web/public/www.example.test")
     yield Scene("endpoints-of-certificate", owner, "endpoints-of-certificate?certificate=web/public/www.example.test")
 
 

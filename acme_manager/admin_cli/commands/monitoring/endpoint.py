@@ -18,6 +18,12 @@ from acme_manager.admin_cli.commands.certificates.lookup import certificate_argu
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_csv_file
+from acme_manager.admin_cli.lan_names import (
+    describe_lan_names,
+    list_unconfirmed_addresses,
+    preview_lan_names,
+    send_confirmation,
+)
 from acme_manager.admin_cli.object_names import (
     format_id,
     format_owner,
@@ -41,6 +47,7 @@ from acme_manager.admin_cli.waiting import poll
 _ID_PATTERN = re.compile("[0-9a-f]{20}")
 _CHECK_TIMEOUT_SECONDS = 90.0
 _FIRST_CHECK_TIMEOUT_SECONDS = 60.0
+_HOST_ONLY_NOTE = "none before a valid handshake; the name is checked only on the host"
 _COLUMNS: Columns = {
     "ID": "id",
     "Endpoint": "title",
@@ -60,7 +67,7 @@ _ADDRESS_COLUMNS: Columns = {
 
 group = Group(
     "endpoint",
-    help="""Monitor the certificates of sites and services on which no agent runs.
+    help="""Monitor the certificates that sites and services present to their clients.
 
     ENDPOINT is an ID, or HOST:PORT if only one endpoint has that address.
     """,
@@ -203,6 +210,33 @@ def add_certificate_endpoints(
         )
 
 
+@group.command("confirm", examples="acme-manager endpoint confirm intranet.example.com")
+@certificate_argument
+@confirmation_options
+@click.pass_obj
+def confirm_lan_addresses(session: Session, /, yes: bool, **selection: Any) -> None:
+    """Let automatic endpoints check a certificate's names on the LAN.
+
+    The command shows the names, their addresses and the ports first. Repeat the command when an address changes.
+    """
+    client = session.admin_client
+    certificate_id = find_certificate(client, **selection).id
+    preview = preview_lan_names(client, certificate_id)
+    if not preview["enabled"]:
+        raise CliError(
+            "automatic endpoints or LAN confirmations are turned off",
+            "Set common.automatic_endpoints and common.admin_lan_endpoints to true in the config.yml of every node.",
+        )
+    addresses = list_unconfirmed_addresses(preview)
+    if not addresses:
+        session.print_result(preview, "No name resolves to a LAN address that needs a confirmation.")
+        return
+    print_note(describe_lan_names(preview))
+    confirm_action(session, f"Let the server connect to {', '.join(addresses)} for these names and ports", yes=yes)
+    confirmed = send_confirmation(client, certificate_id, preview, addresses)
+    session.print_result(confirmed, f"Confirmed the LAN addresses of {format_count(len(confirmed['names']), 'name')}.")
+
+
 @group.command("list", examples="acme-manager endpoint list --health at_risk")
 @search_argument
 @click.option("--owner", metavar="OWNER", help="Only this owner's endpoints.")
@@ -212,6 +246,12 @@ def add_certificate_endpoints(
     type=click.Choice(["outage", "at_risk", "not_verified", "healthy"]),
     help="Only endpoints with this health.",
 )
+@click.option(
+    "--origin",
+    type=click.Choice(["manual", "automatic", "all"]),
+    default="all",
+    help="Only the endpoints that people have added, or that the server has added. The default is all.",
+)
 @limit_option
 @click.pass_obj
 def list_endpoints(session: Session, /, words: tuple[str, ...], limit: int | None, **filters: Any) -> None:
@@ -219,7 +259,10 @@ def list_endpoints(session: Session, /, words: tuple[str, ...], limit: int | Non
     if filters["certificate"]:
         filters["certificate"] = _find_certificate_id(session.client, filters["certificate"], filters["owner"])
     endpoints = session.client.get_all("/endpoints", {**filters, "q": " ".join(words)}, limit=limit)
-    session.print_list(endpoints, merge_status_columns(_COLUMNS), empty="No endpoints.")
+    columns = merge_status_columns(_COLUMNS)
+    if any(endpoint.get("automatic") for endpoint in endpoints):
+        columns = {**columns, "Origin": lambda endpoint: "automatic" if endpoint["automatic"] else "manual"}
+    session.print_list(endpoints, columns, empty="No endpoints.")
 
 
 @group.command("show", examples="acme-manager endpoint show shop.example.com:443")
@@ -314,8 +357,10 @@ def _find_endpoint(client: ApiClient, name: str, owner: str | None) -> JsonObjec
         matches = [endpoint] if owner in {None, endpoint["owner"]} else []
     else:
         addresses = {name.lower(), f"{name.lower()}:443"}
-        candidates = client.get_all("/endpoints", {"owner": owner, "q": name})
+        candidates = client.get_all("/endpoints", {"owner": owner, "q": name, "origin": "all"})
         matches = [endpoint for endpoint in candidates if endpoint["address"] in addresses or endpoint["title"] == name]
+        # An automatic endpoint must not make the address of a manual endpoint ambiguous.
+        matches = [endpoint for endpoint in matches if not endpoint.get("automatic")] or matches
     if not matches:
         raise CliError(f"no endpoint matches '{name}'", "Run 'acme-manager endpoint list'.")
     if len(matches) > 1:
@@ -334,6 +379,8 @@ def _print_endpoint(endpoint: JsonObject) -> None:
             *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
             *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),
+            ("Origin", "automatic" if endpoint.get("automatic") else ""),
+            ("Alerts", _HOST_ONLY_NOTE if endpoint.get("checked_only_on_host") else ""),
             ("STARTTLS", endpoint["starttls"]),
             ("Must serve", format_id(endpoint["certificate"] or "")),
             ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),

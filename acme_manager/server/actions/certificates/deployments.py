@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_host_page_url
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
-from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.endpoints.status import HOST_ONLY_LABEL, EndpointStatus
 from acme_manager.domain.health.status import Status, describe_client_copy, describe_download, describe_health
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.endpoints import is_visible_deployment
@@ -65,7 +65,11 @@ async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: Page
     problem_count = sum(row.status.severity.needs_attention for row in others)
     rows: list[DeploymentRow | HostRow] = [*others[:problem_count], *hosts, *others[problem_count:]]
     page = select_page(rows, get_sort_key, request)
-    return page.convert_rows(lambda row: _build_host_row(row, entry.certificate) if isinstance(row, HostRow) else row)
+    automatic = () if viewer.public else current_services().endpoints.registry.list_automatic_statuses(entry.key)
+    reason = _describe_unchecked_names(automatic)
+    return page.convert_rows(
+        lambda row: _build_host_row(row, entry.certificate, reason) if isinstance(row, HostRow) else row
+    )
 
 
 async def _list_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> list[DeploymentRow]:
@@ -103,19 +107,29 @@ def _describe_endpoint(endpoint: EndpointStatus) -> Status:
     return status
 
 
-def _build_host_row(host: HostRow, certificate: Certificate) -> DeploymentRow:
+def _describe_unchecked_names(automatic: Sequence[EndpointStatus]) -> str:
+    """Return a few words for the rows of hosts, if the server has had no valid handshake for a name on any port."""
+    checked = {status.endpoint.host for status in automatic if not status.is_checked_only_on_host}
+    if all(status.endpoint.host in checked for status in automatic):
+        return ""
+    return "Some names checked only on the host" if checked else HOST_ONLY_LABEL
+
+
+def _build_host_row(host: HostRow, certificate: Certificate, reason: str) -> DeploymentRow:
     on_host = host.status.deployments_by_key[certificate.key]
-    row = _build_row_for_state(host, on_host, certificate)
+    row = _build_row_for_state(host, on_host, certificate, reason)
     if not on_host.installed.services:
         return row
-    service_rows = [_build_row_for_state(host, state, certificate) for state in on_host.list_service_states()]
+    service_rows = [_build_row_for_state(host, state, certificate, reason) for state in on_host.list_service_states()]
     return replace(row, service_rows=service_rows)
 
 
-def _build_row_for_state(host: HostRow, on_host: HostDeployment, certificate: Certificate) -> DeploymentRow:
+def _build_row_for_state(
+    host: HostRow, on_host: HostDeployment, certificate: Certificate, reason: str
+) -> DeploymentRow:
     return DeploymentRow(
         deployment=build_host_deployment(host.report, on_host.installed, certificate),
-        status=Status(on_host.severity, on_host.label),
+        status=Status(on_host.severity, on_host.label, reason if on_host.severity is Severity.GOOD else ""),
         page=build_host_page_url(host.status.owner, host.status.name),
         on_host=on_host,
     )

@@ -10,17 +10,18 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.domain.endpoints.endpoint import EndpointParams
 from acme_manager.domain.endpoints.state import ServedCertificate
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.health import HealthLevel
-from acme_manager.domain.health.status import describe_health
 from acme_manager.domain.times import format_unix_seconds
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.endpoint_import import EndpointImportResponse, ImportEndpointsParams, import_endpoints
 from acme_manager.server.actions.endpoints import (
     MonitorCertificateParams,
     check_endpoint,
+    find_certificate,
     find_endpoint,
     find_visible_certificate_id,
     monitor_certificate,
@@ -28,6 +29,7 @@ from acme_manager.server.actions.endpoints import (
     save_endpoint,
     search_endpoints,
 )
+from acme_manager.server.actions.lan_names import ConfirmLanNamesParams, confirm_lan_names, preview_lan_names
 from acme_manager.server.actions.schemas import (
     CertificateReference,
     DisplayStatusResponse,
@@ -37,15 +39,18 @@ from acme_manager.server.actions.schemas import (
     build_health_response,
 )
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
-from acme_manager.server.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.server.http_server.openapi import ANY_CALLER, API_KEY_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.server.http_server.requests.auth import require_api_key
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import SearchParameter, describe_choices, parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.server.services.endpoints.lan_names import LanName
 
 routes = Blueprint("endpoints", __name__, url_prefix="/api/v1/endpoints")
 
+_ORIGINS = ("manual", "automatic", "all")
 _SAVE_PROBLEMS = (*WRITE_PROBLEMS, 403, 404, 409, 429)
 
 
@@ -75,6 +80,9 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     `error` says why the last check has failed, and `failures` counts the failed checks in a row. `omitted_addresses` is
     the number of addresses beyond the limit of 16. `skipped_parts` describes everything that the last check has left
     out. `check_due` is true until a new or changed endpoint has been checked, and whenever the next check is due.
+
+    The server has added an `automatic` endpoint for a name that an agent has verified. Until its first valid handshake,
+    such an endpoint is `checked_only_on_host`, and affects no alert or health.
     """
 
     id: str
@@ -98,6 +106,8 @@ class EndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
     omitted_addresses: int
     skipped_parts: list[str]
     check_due: bool
+    automatic: bool
+    checked_only_on_host: bool
 
 
 class MonitoredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,6 +117,23 @@ class MonitoredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     skipped_names: list[str]
 
 
+class LanNamesResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate's names that resolve to the LAN, and the `ports` that a confirmation covers.
+
+    `enabled` is false, and `names` is empty, if automatic endpoints or LAN confirmations are turned off.
+    """
+
+    enabled: bool
+    names: list[LanName]
+    ports: tuple[int, ...]
+
+
+class LanNamesQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/endpoints/lan-names`."""
+
+    certificate: Annotated[str, Meta(description="The ID of a managed certificate")] = ""
+
+
 class EndpointsQuery(PageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/endpoints`."""
 
@@ -114,6 +141,8 @@ class EndpointsQuery(PageQuery, frozen=True, kw_only=True):
     owner: Annotated[str, Meta(description="Only the endpoints of this owner")] = ""
     certificate: Annotated[str, Meta(description="Only the endpoints of the managed certificate with this ID")] = ""
     health: Annotated[str, describe_choices("Only endpoints with this health", HealthLevel)] = ""
+    # Earlier releases of the CLI export and prune every endpoint that the default lists.
+    origin: Annotated[str, describe_choices("Which endpoints to list; by default, manual", _ORIGINS)] = ""
 
 
 @routes.get("")
@@ -125,6 +154,8 @@ async def list_endpoints() -> Response:
 
     async def list_matches() -> list[EndpointStatus]:
         statuses = await search_endpoints(viewer, query.q, query.owner, query.certificate)
+        if query.origin != "all":
+            statuses = [status for status in statuses if status.endpoint.is_automatic == (query.origin == "automatic")]
         return [status for status in statuses if query.health in {"", status.health.level}]
 
     # The order ignores the health, because a check between two pages must not hide an endpoint from an export.
@@ -180,6 +211,36 @@ async def add_certificate_endpoints() -> Response:
     return json_response(MonitoredCertificateResponse(endpoints=endpoints, skipped_names=list(skipped)))
 
 
+@routes.get("/lan-names")
+@describe_route(
+    {200: LanNamesResponse}, query=LanNamesQuery, security=API_KEY_SCHEME, problems=(400, 401, 403, 404, 503)
+)
+async def list_lan_names() -> Response:
+    """List the names of a certificate that resolve to LAN addresses. The server connects to none of the addresses."""
+    viewer = Viewer.from_api_key(require_api_key())
+    viewer.require_admin()
+    certificate = find_certificate(viewer, parse_query(LanNamesQuery).certificate)
+    return _build_lan_names_response(await preview_lan_names(viewer, certificate))
+
+
+@routes.post("/lan-names")
+@describe_route(
+    {200: LanNamesResponse},
+    body=ConfirmLanNamesParams,
+    security=API_KEY_SCHEME,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+)
+@runs_on_leader("endpoint.confirm")
+async def confirm_lan_addresses() -> Response:
+    """Let automatic endpoints check names of a certificate at LAN addresses.
+
+    The server connects only to those of the standard ports on which an agent has verified the name.
+    """
+    viewer = Viewer.from_api_key(require_api_key())
+    params = await read_json_body(ConfirmLanNamesParams, strict=True)
+    return _build_lan_names_response(await confirm_lan_names(viewer, params))
+
+
 @routes.get("/<id>")
 @describe_route({200: EndpointResponse}, security=ANY_CALLER, problems=(401, 403, 404, 503))
 async def get_endpoint(id: str) -> Response:
@@ -213,6 +274,11 @@ async def delete_endpoint(id: str) -> Response:
     return Response(b"", 204)
 
 
+def _build_lan_names_response(names: list[LanName]) -> Response:
+    is_enabled = current_services().endpoints.lan_names.is_enabled
+    return json_response(LanNamesResponse(enabled=is_enabled, names=names, ports=STANDARD_PORTS))
+
+
 def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> EndpointResponse:
     endpoint = status.endpoint
     state = status.state
@@ -228,7 +294,7 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
         allow_untrusted=endpoint.allow_untrusted,
         confirmed_addresses=list(endpoint.confirmed_addresses),
         health=build_health_response(status.health, is_admin=viewer.admin),
-        display_status=build_display_status(describe_health(status.health)),
+        display_status=build_display_status(status.display_status),
         expires_at=_format_time(state.expires_at),
         checked_at=_format_time(state.checked_at),
         next_check_at=_format_time(state.due_at),
@@ -245,6 +311,8 @@ def _build_endpoint_response(viewer: Viewer, status: EndpointStatus) -> Endpoint
         ],
         omitted_addresses=state.omitted_addresses,
         skipped_parts=state.skipped_parts,
+        automatic=endpoint.is_automatic,
+        checked_only_on_host=status.is_checked_only_on_host,
         check_due=state.is_due(int(current_services().clock.now().timestamp())),
     )
 

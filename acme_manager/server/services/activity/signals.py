@@ -80,7 +80,7 @@ class UiChangeNotifier:
             for prefix in DNS_STATUS_PREFIXES:
                 stack.enter_context(watch(prefix, lambda _key, _value: self._record_change(ISSUERS, _ALL_OWNERS)))
             stack.enter_context(watch("audit/", lambda _key, _value: self._record_change(AUDIT, _ALL_OWNERS)))
-            for prefix in ("endpoint/", "endpoint-state/"):
+            for prefix in ("endpoint/", "endpoint-name/", "endpoint-state/"):
                 stack.enter_context(
                     watch(prefix, lambda key, _value: self._record_change(ENDPOINTS, key.split("/")[1]))
                 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Protocol
 
@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.deployments.deployment import Deployment
+from acme_manager.domain.endpoints.automatic_rules import MAX_COMPARED_HOSTS, is_reported_by_host
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
@@ -34,7 +35,10 @@ class MonitoredEndpoints(Protocol):
     """What deployments and the impact analysis need to know about monitored endpoints."""
 
     def list_statuses_of_certificate(self, certificate_key: str) -> Iterable[EndpointStatus]:
-        """Return the endpoints that serve a managed certificate, or should serve it."""
+        """Return the manual endpoints that serve a managed certificate, or should serve it."""
+
+    def list_automatic_statuses(self, certificate_key: str) -> Iterable[EndpointStatus]:
+        """Return the automatic endpoints for the names of a certificate."""
 
     def get_last_status(self, key: str) -> EndpointStatus | None:
         """Return the result of an endpoint's last check, with the health at this moment."""
@@ -80,7 +84,9 @@ class DeploymentCollector:
         places = []
         if certificate.renewer is Renewer.CLIENT and self.deps.state.certificates.get(certificate.key) is not None:
             places.append(Place(deployment=build_acme_client_deployment(certificate, now)))
-        statuses = filter(None, map(self.endpoints.get_last_status, await self._list_endpoint_keys(certificate)))
+        related = filter(None, map(self.endpoints.get_last_status, await self._list_endpoint_keys(certificate)))
+        statuses = [status for status in related if not status.endpoint.is_automatic]
+        statuses += await self._list_automatic_endpoints(certificate)
         endpoints = {
             status.endpoint.key: Place(deployment=build_endpoint_deployment(status, certificate), endpoint=status)
             async for status in CooperativeIterator(statuses)
@@ -94,12 +100,35 @@ class DeploymentCollector:
                 places.append(_merge_monitored_copy(download, endpoint))
         return [*places, *endpoints.values()]
 
+    async def _list_automatic_endpoints(self, certificate: Certificate) -> list[EndpointStatus]:
+        """Return the automatic endpoints that show what no host shows: a fault, or a site whose hosts are all gone."""
+        statuses = self.endpoints.list_automatic_statuses(certificate.key)
+        if not self.reports.count_hosts_with_certificate(certificate.id):
+            return [status for status in statuses if not status.is_checked_only_on_host]
+        failing = [status for status in statuses if status.state.problems]
+        if not failing:
+            return []
+        faulty = [
+            installed
+            async for host, installed in CooperativeIterator(self.reports.hosts_with_certificate(certificate.id))
+            if installed.lacks_chain or self.reports.deployment_state(host, installed, certificate).needs_attention
+        ]
+        compared = faulty[:MAX_COMPARED_HOSTS]
+        return [status async for status in CooperativeIterator(failing) if _has_unreported_fault(status, compared)]
+
     async def _list_endpoint_keys(self, certificate: Certificate) -> list[str]:
         """Return the endpoints that should serve a certificate, or have served a version under any ID."""
         keys = {status.endpoint.key for status in self.endpoints.list_statuses_of_certificate(certificate.key)}
         for name in (certificate.key, *list_version_keys(certificate)):
             keys.update(await self.deps.references.find_keys(Relation.ENDPOINT_SERVES_CERTIFICATE, name))
         return sorted(keys)
+
+
+def _has_unreported_fault(status: EndpointStatus, faulty: Sequence[InstalledCertificate]) -> bool:
+    return not all(
+        any(is_reported_by_host(problem.code, status, installed) for installed in faulty)
+        for problem in status.state.problems
+    )
 
 
 def _merge_monitored_copy(download: DownloadStatus, endpoint: Place) -> Place:

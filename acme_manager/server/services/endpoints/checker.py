@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from itertools import chain, islice, zip_longest
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 import trio
@@ -108,7 +108,9 @@ class EndpointChecker:
             state = status.state if status.state.due_at else EndpointState(due_at=now)
             if not state.is_due(now):
                 continue
-            marked = mark_if_overdue(state, status.endpoint.agent, now) if may_be_overdue else state
+            marked = state
+            if may_be_overdue and not status.is_checked_only_on_host:
+                marked = mark_if_overdue(state, status.endpoint.agent, now)
             if marked is not status.state:
                 self._registry.results.put(status.endpoint.key, marked)
             if not status.endpoint.agent:
@@ -150,7 +152,7 @@ class EndpointChecker:
         await map_concurrently(check_in_turn, batch, max_concurrency=MAX_CONCURRENT_PROBES)
 
     async def _check_if_still_due(self, endpoint: MonitoredEndpoint) -> None:
-        is_unchanged = self._registry.endpoints.get(endpoint.key) == endpoint
+        is_unchanged = self._registry.get_endpoint(endpoint.key) == endpoint
         if is_unchanged and self.get_state(endpoint).is_due(self._get_unix_seconds()):
             await self._check(endpoint)
 
@@ -178,9 +180,12 @@ class EndpointChecker:
 
 
 def _select_batch(due: Iterable[EndpointStatus]) -> list[MonitoredEndpoint]:
-    """Take each owner's longest due endpoint in turn, so that one owner's hanging endpoints don't starve the others."""
+    """Take each owner's longest due endpoint in turn, so that one owner's hanging endpoints don't starve the others.
+
+    Manual endpoints come before all automatic endpoints.
+    """
     queues = defaultdict[str, list[MonitoredEndpoint]](list)
-    for status in sorted(due, key=lambda status: status.state.due_at):
+    for status in sorted(due, key=lambda status: (status.endpoint.is_automatic, status.state.due_at)):
         queues[status.endpoint.owner].append(status.endpoint)
     turns = chain.from_iterable(zip_longest(*queues.values()))
-    return list(islice(filter(None, turns), _MAX_CHECKS_PER_RUN))
+    return sorted(filter(None, turns), key=lambda endpoint: endpoint.is_automatic)[:_MAX_CHECKS_PER_RUN]

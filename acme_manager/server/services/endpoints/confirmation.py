@@ -39,7 +39,7 @@ class AddressConfirmations:
         """Return the endpoints of one request. If there are several, each keeps only the addresses of its own host."""
         for endpoint in requested:
             self._authorize(endpoint, is_admin=is_admin)
-        if not (is_admin and self._is_enabled):
+        if not (is_admin and self.is_enabled):
             return list(map(self._keep_earlier_confirmation, requested))
         resolved = await self._checker.resolve_hosts({endpoint.host for endpoint in requested if not endpoint.agent})
         if len(requested) > 1:
@@ -52,7 +52,7 @@ class AddressConfirmations:
         self, requested: Sequence[MonitoredEndpoint], *, is_admin: bool
     ) -> Mapping[str, Sequence[str]]:
         """Return, by endpoint key, the LAN addresses that the checks skip and that the caller can confirm."""
-        if not (is_admin and self._is_enabled):
+        if not (is_admin and self.is_enabled):
             return {}
         resolved = await self._checker.resolve_hosts({endpoint.host for endpoint in requested})
         unconfirmed = {}
@@ -66,12 +66,13 @@ class AddressConfirmations:
         """Like `apply`, for a plan. A missing confirmation is noticed only if the host is an IP address."""
         self._authorize(requested, is_admin=is_admin)
         endpoint = self._keep_earlier_confirmation(requested)
-        if is_admin and self._is_enabled and not endpoint.agent and is_ip_address(endpoint.host):
+        if is_admin and self.is_enabled and not endpoint.agent and is_ip_address(endpoint.host):
             self._require_confirmation([endpoint], {endpoint.host: [ip_address(endpoint.host)]})
         return endpoint
 
     @property
-    def _is_enabled(self) -> bool:
+    def is_enabled(self) -> bool:
+        """Whether the configuration lets administrators confirm LAN addresses."""
         return self._deps.settings.common.admin_lan_endpoints and not self._deps.context.flags.dev
 
     def _get_saved_addresses(self, endpoint: MonitoredEndpoint) -> tuple[str, ...]:
@@ -94,7 +95,7 @@ class AddressConfirmations:
             raise InvalidRequest(
                 "an agent checks only the networks in its own configuration: omit the agent or the confirmation", _FIELD
             )
-        if not self._is_enabled:
+        if not self.is_enabled:
             raise InvalidRequest(
                 "administrators can't confirm LAN addresses on this server. To allow that, except on a development "
                 "server, set `common.admin_lan_endpoints: true` in config.yml",

@@ -31,6 +31,7 @@ from acme_manager.domain.discovery.discovered import (
     extract_discovery_fields,
     extract_display_names,
 )
+from acme_manager.domain.endpoints.automatic_rules import record_automatic_check, select_automatic_problems
 from acme_manager.domain.endpoints.certificate_rules import (
     ServedChain,
     build_missing_certificate_problem,
@@ -113,14 +114,15 @@ class EndpointCheckRecorder:
             )
         if results and endpoint.certificate and self._deps.state.certificates.get(endpoint.certificate) is None:
             problems.append(build_missing_certificate_problem(endpoint.certificate))
-        if self._registry.endpoints.get(endpoint.key) != endpoint:
+        if self._registry.get_endpoint(endpoint.key) != endpoint:
             return
         if self._deps.ring.get_data_format() < formats.ENDPOINT_PROBLEM_DETAILS:
             problems = [replace(problem, addresses=(), advice_key="") for problem in problems]
         if self._deps.ring.get_data_format() < formats.LEAKED_VERSIONS:
             problems = list(map(_convert_for_older_nodes, problems))
         previous = self._registry.states.get(endpoint.key) or EndpointState()
-        state = record_check(
+        build_state = record_automatic_check if endpoint.is_automatic else record_check
+        state = build_state(
             previous,
             [_build_address_result(probed, results.get(probed.chain)) for probed in report.addresses],
             problems,
@@ -128,10 +130,13 @@ class EndpointCheckRecorder:
             resolution_error=report.error,
         )
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
-        if {problem.code for problem in state.problems} != {problem.code for problem in previous.problems}:
+        codes = {problem.code for problem in state.problems}
+        if codes != {problem.code for problem in previous.problems} or state.validated_in != previous.validated_in:
             self._registry.results.request_early_flush()
-        self._confirm_downloads(endpoint, state)
         self._checks.labels("failure" if state.failures else "success").inc()
+        if endpoint.is_automatic:  # in discovery, a CDN's certificates would raise alerts
+            return
+        self._confirm_downloads(endpoint, state)
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})
 
@@ -181,7 +186,8 @@ class EndpointCheckRecorder:
         if not allow_untrusted and not issuers.isdisjoint(trust.unreadable_issuers):
             allow_untrusted = True
             result = replace(result, error=_UNREADABLE_CA)
-        return result, find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+        problems = find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
+        return result, select_automatic_problems(problems, served) if endpoint.is_automatic else problems
 
     async def _judge(
         self, endpoint: MonitoredEndpoint, pem: str, trust: EndpointTrust, managed: Certificate | None

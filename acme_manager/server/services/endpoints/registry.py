@@ -15,8 +15,9 @@ from acme_manager.common.util.concurrency import CooperativeIterator, temporaril
 from acme_manager.domain.access.filter import CertificateAccessFilter, ServedName
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.endpoints.automatic import MonitoredName
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import (
     FAILURES_BEFORE_ALERT,
     EndpointEvidence,
@@ -31,7 +32,7 @@ from acme_manager.domain.endpoints.status import (
     list_unmonitored_names,
 )
 from acme_manager.domain.health.health import HealthReason
-from acme_manager.domain.relations import Relation
+from acme_manager.domain.relations import NotIndexed, Relation
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import Grouped, GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -52,6 +53,18 @@ ENDPOINTS = Declaration[MonitoredEndpoint](
     },
     first_format=formats.MONITORED_ENDPOINTS,
     label=lambda _key, endpoint: endpoint.qualified_title,
+)
+MONITORED_NAMES = Declaration[MonitoredName](
+    kind=keys.ENDPOINT_NAMES,
+    title="Automatic endpoints",
+    entry_type=MonitoredName,
+    layout=GrowingShards(),
+    sharing=ShareValues("endpoint-name/"),
+    retention=Retention("Until the name leaves its certificate; a person's removal is kept"),
+    references=NotIndexed("The records follow their certificate, and end with the certificate"),
+    first_format=formats.AUTOMATIC_ENDPOINTS,
+    label=lambda _key, name: f"{name.owner}/{name.name}",
+    is_optional=True,
 )
 ENDPOINT_RESULTS = Declaration[EndpointState](
     kind=keys.ENDPOINT_RESULTS,
@@ -76,11 +89,12 @@ ENDPOINT_RESULTS = Declaration[EndpointState](
 
 
 class EndpointRegistry:
-    """Holds the endpoints and their states, both by the key `OWNER/ID`."""
+    """Holds the endpoints and their states, both by the key `OWNER/ID`. `endpoints` has the manual endpoints."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._deps = deps
         self.settings = deps.collections.open(ENDPOINTS)
+        self.names = deps.collections.open(MONITORED_NAMES)
         self.results = deps.collections.open(ENDPOINT_RESULTS)
         self.endpoints = self.settings.table
         self.states = self.results.table
@@ -88,20 +102,39 @@ class EndpointRegistry:
         self._problem_ids: set[str] = set()
         self._ids_by_certificate: dict[str, set[str]] = {}
         self._certificate_listeners: list[Callable[[str], None]] = []
-        self.endpoints.add_listener(self._update_status)
+        self._automatic: dict[str, AutomaticEndpoint] = {}  # by key, including those that are not checked now
+        self._automatic_keys_by_name: dict[str, list[str]] = {}
+        self._automatic_key_by_manual_key: dict[str, str] = {}
+        self._paused_keys: set[str] = set()
+        self.names.table.add_listener(self._on_name_changed)
+        self.endpoints.add_listener(self._on_manual_endpoint_changed)
         self.states.add_listener(self._update_status)
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each managed certificate whose endpoints change, while the block runs."""
         return temporarily_append(listener, self._certificate_listeners)
 
+    def get_endpoint(self, key: str) -> MonitoredEndpoint | None:
+        """Return an endpoint that is being checked. A manual endpoint takes the place of an equal automatic one."""
+        automatic = self._automatic.get(key)
+        if automatic is None:
+            return self.endpoints.get(key)
+        is_replaced = self.endpoints.get(automatic.manual_key) is not None
+        return None if is_replaced or key in self._paused_keys else automatic
+
+    def needs_result(self, key: str) -> bool:
+        """Return True if an endpoint may exist, even an automatic endpoint that is paused or replaced."""
+        is_complete = self.settings.is_complete and self.names.is_complete
+        return not is_complete or key in self._automatic or self.endpoints.get(key) is not None
+
     def is_accessible(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> bool:
         """Return True if the access covers all resources of the endpoint."""
         return all(map(access.covers, self.list_resources(endpoint)))
 
     def list_resources(self, endpoint: MonitoredEndpoint) -> tuple[Certificate | ServedName, ...]:
-        """Return the endpoint's name, and its expected certificate if that exists."""
-        expected = self._deps.state.certificates.get(endpoint.certificate)
+        """Return the endpoint's name, and its expected or source certificate if that exists."""
+        key = endpoint.source_certificate if isinstance(endpoint, AutomaticEndpoint) else endpoint.certificate
+        expected = self._deps.state.certificates.get(key)
         return (endpoint.served_name,) if expected is None else (endpoint.served_name, expected)
 
     def require_access(self, endpoint: MonitoredEndpoint, access: CertificateAccessFilter) -> None:
@@ -110,7 +143,7 @@ class EndpointRegistry:
             raise AccessDenied(
                 "your access is restricted to other names than this endpoint's: use a token for its name"
             )
-        saved = self.endpoints.get(endpoint.key)
+        saved = self.get_endpoint(endpoint.key)
         if saved is not None and not self.is_accessible(saved, access):
             raise AccessDenied(
                 "this endpoint monitors a certificate outside your access: use a token for that certificate"
@@ -125,7 +158,7 @@ class EndpointRegistry:
         raise NotFound("the endpoint is not monitored, or you lack permission to view it: check the list of endpoints")
 
     def count_of_owner(self, owner: str) -> int:
-        """Return the number of an owner's endpoints."""
+        """Return the number of an owner's manual endpoints."""
         return self.endpoints.page_of_owner(owner, slice(0))[1]
 
     def get_last_status(self, key: str) -> EndpointStatus | None:
@@ -143,21 +176,30 @@ class EndpointRegistry:
         return [status async for status in statuses if self.is_accessible(status.endpoint, access)]
 
     def list_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
-        """Return the endpoints that serve a managed certificate, or should serve it. Health results may be old."""
-        endpoint_ids = sorted(self._ids_by_certificate.get(certificate_key, ()))
-        return [self._statuses[endpoint_id] for endpoint_id in endpoint_ids]
+        """Return the manual endpoints that serve a certificate, or should serve it. Health results may be old."""
+        return [status for status in self._iter_of_certificate(certificate_key) if not status.endpoint.is_automatic]
 
     def list_current_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
         """Like `list_statuses_of_certificate`, with the health at this moment."""
-        return list(self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now()))
+        statuses = self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now())
+        return [status for status in statuses if not status.endpoint.is_automatic]
+
+    def list_automatic_statuses(self, certificate_key: str) -> list[EndpointStatus]:
+        """Return the automatic endpoints for the names of a certificate, with the health at this moment."""
+        statuses = self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now())
+        return [status for status in statuses if status.endpoint.is_automatic]
+
+    def has_automatic_endpoints(self, certificate_key: str) -> bool:
+        """Return True if a name of a certificate has an automatic endpoint."""
+        return any(status.endpoint.is_automatic for status in self._iter_of_certificate(certificate_key))
 
     def list_health_reasons(self, certificate: Certificate) -> list[HealthReason]:
         """Return the problems that a managed certificate has at its endpoints."""
         return [
             build_endpoint_reason(status.endpoint, problem, self._deps.clock.now())
-            for status in self.list_statuses_of_certificate(certificate.key)
+            for status in self._iter_of_certificate(certificate.key)
             for problem in status.state.problems
-            if problem.certificate == certificate.key
+            if problem.certificate == certificate.key or status.endpoint.is_automatic
         ]
 
     def verify_certificate(self, certificate: Certificate) -> EndpointEvidence:
@@ -183,8 +225,15 @@ class EndpointRegistry:
     async def list_unverified_alert_keys(self) -> set[str]:
         """Return the keys of alerts that may be missing only because an endpoint has no result yet."""
         statuses = CooperativeIterator(tuple(self._statuses.values()))
-        owners = {status.endpoint.owner async for status in statuses if not status.state.has_result}
+        owners = {
+            status.endpoint.owner
+            async for status in statuses
+            if not (status.state.has_result or status.is_checked_only_on_host)
+        }
         return {build_endpoint_alert_key(code, owner) for owner in owners for code in EndpointProblemCode}
+
+    def _iter_of_certificate(self, certificate_key: str) -> Iterator[EndpointStatus]:
+        return map(self._statuses.__getitem__, sorted(self._ids_by_certificate.get(certificate_key, ())))
 
     def _iter_statuses(self, endpoint_ids: Iterable[str], now: datetime) -> Iterator[EndpointStatus]:
         for endpoint_id in tuple(endpoint_ids):
@@ -198,10 +247,32 @@ class EndpointRegistry:
             self._update_status(status.endpoint.key)
         return self._statuses.get(endpoint_id)
 
+    def _on_manual_endpoint_changed(self, key: str) -> None:
+        self._update_status(key)
+        if key in self._automatic_key_by_manual_key:
+            self._update_status(self._automatic_key_by_manual_key[key])
+
+    def _on_name_changed(self, name_key: str) -> None:
+        previous_keys = self._automatic_keys_by_name.pop(name_key, [])
+        for key in previous_keys:
+            del self._automatic_key_by_manual_key[self._automatic.pop(key).manual_key]
+            self._paused_keys.discard(key)
+        name = self.names.table.get(name_key)
+        endpoints: dict[str, AutomaticEndpoint] = {}
+        if name is not None:
+            endpoints = {endpoint.key: endpoint for endpoint in name.list_endpoints()}
+            self._automatic |= endpoints
+            self._automatic_keys_by_name[name_key] = list(endpoints)
+            self._automatic_key_by_manual_key |= {endpoint.manual_key: key for key, endpoint in endpoints.items()}
+            if name.is_paused:
+                self._paused_keys.update(endpoints)
+        for key in {*previous_keys, *endpoints}:
+            self._update_status(key)
+
     def _update_status(self, key: str) -> None:
         endpoint_id = key.rpartition("/")[2]
         certificate_keys = self._remove_status(endpoint_id)
-        endpoint = self.endpoints.get(key)
+        endpoint = self.get_endpoint(key)
         if endpoint is not None:
             status = evaluate_endpoint(endpoint, self.states.get(key) or EndpointState(), self._deps.clock.now())
             self._add_status(endpoint_id, status)

@@ -11,6 +11,7 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import ENDPOINT_SOURCE_TEMPLATE
+from acme_manager.domain.endpoints.automatic import MonitoredName, build_name_key
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointState
 from acme_manager.domain.limits.sizes import MAX_ENDPOINT_BYTES_PER_OWNER, MAX_ENDPOINTS, MAX_ENDPOINTS_PER_OWNER
@@ -78,26 +79,40 @@ class EndpointStore:
         await self._registry.settings.edit_record(owner, add_endpoints)
         async for key, endpoint in CooperativeIterator(by_key.items()):
             if endpoint != previous.get(key):
-                self._schedule_check(key, is_new=key not in previous)
+                self.schedule_check(key, is_new=key not in previous)
         return previous
 
     async def remove(self, endpoint: MonitoredEndpoint) -> None:
-        """Remove an endpoint with its results."""
-        await self._registry.settings.delete(endpoint.key)
+        """Remove an endpoint with its results. No report brings an automatic endpoint back."""
+
+        def remove_port(name: MonitoredName | None) -> MonitoredName:
+            name = name or MonitoredName(owner=endpoint.owner, name=endpoint.host)
+            ports = tuple(verified for verified in name.ports if verified.port != endpoint.port)
+            removed_ports = tuple(sorted({*name.removed_ports, endpoint.port}))
+            if not ports:  # removing a name's last endpoint withdraws its confirmation
+                name = msgspec.structs.replace(name, confirmed_addresses=(), confirmed_ports=())
+            return msgspec.structs.replace(name, ports=ports, removed_ports=removed_ports)
+
+        if endpoint.is_automatic:
+            await self._registry.names.edit(build_name_key(endpoint.owner, endpoint.host), remove_port)
+        else:
+            await self._registry.settings.delete(endpoint.key)
         await self._remove_results(endpoint.key)
 
     async def remove_orphaned_results(self) -> dict[str, int]:
         """Remove the results that an interrupted removal or a restore has left without their endpoint."""
         async for key in CooperativeIterator(tuple(self._registry.states.keys())):
-            if self._registry.endpoints.get(key) is None and self._registry.settings.is_complete:
+            if not self._registry.needs_result(key):
                 await self._remove_results(key)
         return {"endpoints": len(self._registry.endpoints)}
 
-    def _schedule_check(self, key: str, *, is_new: bool) -> None:
+    def schedule_check(self, key: str, *, is_new: bool) -> None:
         """Make an endpoint due. Its problems stay, because only a check can show that an edit has fixed them."""
         state = self._registry.states.get(key)
-        if is_new or state is None or not state.problems:
+        if is_new or state is None:
             state = EndpointState()
+        elif not state.problems:
+            state = EndpointState(validated_in=state.validated_in)
         now = int(self._deps.clock.now().timestamp())
         with unavailable_as_outcome_unknown():
             self._registry.results.put(key, msgspec.structs.replace(state, due_at=now))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from ipaddress import ip_address, ip_network
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -16,7 +17,14 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY, AddressPolicy, IpAddress, is_lan_address
-from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, MonitoredEndpoint, format_host_and_port
+from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
+from acme_manager.domain.endpoints.endpoint import (
+    HTTPS_PORT,
+    AutomaticEndpoint,
+    EndpointParams,
+    MonitoredEndpoint,
+    format_host_and_port,
+)
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.server.services.runtime.dependencies import NodeContext
@@ -34,7 +42,12 @@ def get_server_address_policy(context: NodeContext, endpoint: MonitoredEndpoint)
     if common.admin_lan_endpoints:
         # A stored endpoint may come from a backup that has been tampered with.
         networks += tuple(map(ip_network, filter(_is_confirmable, endpoint.confirmed_addresses)))
-        advice = f"to confirm a LAN address, save the endpoint again as an administrator. Otherwise, {advice}"
+        step = "save the endpoint again"
+        if isinstance(endpoint, AutomaticEndpoint):
+            step = f"run `acme-manager endpoint confirm {quote(endpoint.source_certificate)}`"
+            if endpoint.port not in STANDARD_PORTS:
+                step = "add the endpoint manually"
+        advice = f"to confirm a LAN address, {step} as an administrator. Otherwise, {advice}"
     return AddressPolicy(networks=networks, allows_public=common.endpoint_allow_public, advice=advice)
 
 

@@ -6,15 +6,18 @@ import attrs
 
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.endpoints.automatic import AutomaticEndpointUpdater
 from acme_manager.server.services.endpoints.budget import CheckBudget
 from acme_manager.server.services.endpoints.checker import EndpointChecker
 from acme_manager.server.services.endpoints.confirmation import AddressConfirmations
+from acme_manager.server.services.endpoints.lan_names import LanNameConfirmations
 from acme_manager.server.services.endpoints.metrics import EndpointMetrics
 from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.endpoints.recorder import EndpointCheckRecorder
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.store import EndpointStore
 from acme_manager.server.services.endpoints.trust import EndpointTrustLoader
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.private_ca.administration import PrivateCaService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -31,6 +34,8 @@ class EndpointServices:
     checker: EndpointChecker
     recorder: EndpointCheckRecorder
     confirmations: AddressConfirmations
+    automatic: AutomaticEndpointUpdater
+    lan_names: LanNameConfirmations
 
 
 def build_endpoint_services(
@@ -39,6 +44,7 @@ def build_endpoint_services(
     discovery: DiscoveryInventory,
     private_cas: PrivateCaService,
     certificates: CertificateStore,
+    reports: HostReportRegistry,
 ) -> EndpointServices:
     """Build the services, and register their background tasks."""
     tasks = deps.tasks
@@ -47,7 +53,12 @@ def build_endpoint_services(
     recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates)
     checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust), discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
-    deps.context.registry.register(EndpointMetrics(registry))
+    automatic = AutomaticEndpointUpdater(deps, registry, reports, checker.wakeup)
+    confirmations = AddressConfirmations(deps, registry, checker)
+    deps.context.registry.register(EndpointMetrics(registry, automatic))
+    tasks.on_leader.add_periodic_worker(
+        _SCHEDULE_INTERVAL_SECONDS, "automatic endpoints", automatic.update_endpoints, automatic.wakeup
+    )
     tasks.on_leader.add_periodic_worker(_CLEANUP_INTERVAL_SECONDS, "endpoint list", store.remove_orphaned_results)
     tasks.on_leader.add_periodic_worker(
         _SCHEDULE_INTERVAL_SECONDS, "endpoint checks", checker.check_due_endpoints, checker.wakeup
@@ -57,5 +68,7 @@ def build_endpoint_services(
         store=store,
         checker=checker,
         recorder=recorder,
-        confirmations=AddressConfirmations(deps, registry, checker),
+        confirmations=confirmations,
+        automatic=automatic,
+        lan_names=LanNameConfirmations(registry, store, checker, automatic, confirmations),
     )

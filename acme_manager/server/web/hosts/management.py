@@ -29,6 +29,7 @@ from acme_manager.domain.certificates.titles import (
     format_certificate_title,
     reveal_hidden_whitespace,
 )
+from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     build_agent_config_entry,
@@ -58,6 +59,7 @@ from acme_manager.server.actions.hosts.management import (
     request_redeployment,
     revoke_tokens_and_remove_host,
 )
+from acme_manager.server.actions.lan_names import preview_lan_names
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
@@ -371,6 +373,8 @@ async def _render_add_host_page(
         install_warnings=list_install_command_warnings(),
         endpoint=current_server_endpoint(),
         key_on_host_count=key_on_host_count,
+        lan_names=await preview_lan_names(viewer, certificate) if certificate and command else (),
+        standard_ports=STANDARD_PORTS,
         enrollment_id=enrollment_id,
         setup_statuses=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
     )

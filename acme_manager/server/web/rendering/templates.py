@@ -43,6 +43,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "dismissed": "The alert has been dismissed. You can repeat the request at any time.",
     "queued-request-removed": "The certificate request has been removed. Its approval requests are unchanged.",
     "install-command-cancelled": "The install command was cancelled.",
+    "endpoint-confirmed": "Confirmed. The server checks each name once an agent has verified it.",
     "endpoint-saved": "Saved. The result of the first check appears on this page.",
     "endpoint-checked": "The endpoint has been checked.",
     "endpoint-due": "The check has been requested. A running agent reports the result in about a minute.",

@@ -25,6 +25,7 @@ from tests.unit.agent.verification.samples import NGINX, NOW, SHOP, WILDCARD, na
 EXTERNAL = "192.0.2.1"
 EXTERNAL_IPV6 = "2001:db8::1"
 PLACEHOLDER = named("localhost", self_signed=True)
+PUBLIC = "192.88.99.1"  # only an answer of the simulated resolver
 FLOATING = "192.0.2.9"
 FILE = Path("site.pem")
 PATTERN = r"~^(?<tenant>[a-z]+)\.example\.test$"
@@ -168,6 +169,33 @@ async def test_name_must_work_where_it_resolves(
     result = await verify(monkeypatch, host, {"127.0.0.1": WILDCARD, "::1": served_there, FLOATING: served_there})
     assert (result.ok, result.unverified) == (not problem, answer == socket.EAI_AGAIN)
     assert problem in result.message
+
+
+@pytest.mark.parametrize(
+    ("removed_answer", "remaining_answer", "is_fault"),
+    [
+        (socket.EAI_NONAME, PUBLIC, False),
+        (PUBLIC, PUBLIC, True),
+        (socket.EAI_AGAIN, PUBLIC, True),
+        (socket.EAI_NONAME, socket.EAI_NONAME, True),
+        (socket.EAI_NONAME, "10.0.0.1", True),
+    ],
+)
+async def test_removed_name_is_no_fault_after_it_has_left_public_dns(
+    monkeypatch, removed_answer, remaining_answer, is_fault
+) -> None:
+    async def resolve(name, _port, family, kind):
+        answer = remaining_answer if name == SHOP else removed_answer
+        if isinstance(answer, int):
+            raise socket.gaierror(answer, "no address")
+        return [(family, kind, 0, "", (answer, 0))]
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(InstalledCertificateIndex, "find_responsible_certificates", lambda *_: ["ours"])
+    host = locate({SHOP: [ANY_IPV4_ADDRESS], "retired.test": [ANY_IPV4_ADDRESS]}, (ANY_IPV4_ADDRESS,))
+    result = await verify(monkeypatch, host, {"127.0.0.1": WILDCARD})
+    assert [fault.code for fault in result.faults] == (["name_removed"] if is_fault else [])
+    assert result.verified_sites == (f"{SHOP}:443",)
 
 
 @pytest.mark.parametrize("addresses", [[], [FLOATING]])

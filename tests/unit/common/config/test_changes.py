@@ -39,6 +39,7 @@ RELOADABLE_KEYS = {
     "common.endpoint_ca_bundle",
     "common.endpoint_networks",
     "common.admin_lan_endpoints",
+    "common.automatic_endpoints",
     "common.experimental",
     "common.http_client_debug",
     "common.http_client_retry_max",

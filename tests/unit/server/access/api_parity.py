@@ -84,6 +84,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /endpoints-import": ["POST /endpoints/import"],
     "POST /endpoint-form": ["POST /endpoints"],
     "POST /endpoints-of-certificate": ["POST /endpoints/from-certificate"],
+    "POST /endpoints-lan": ["GET /endpoints/lan-names", "POST /endpoints/lan-names"],
     "POST /endpoint-remove": ["DELETE /endpoints/{id}"],
     # Approvals
     "GET /approvals": ["GET /approvals", "GET /approvals/queued"],

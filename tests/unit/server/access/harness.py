@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import cache
+from ipaddress import ip_address
 from typing import Any
 from unittest import mock
 from urllib.parse import urlencode
@@ -76,7 +77,9 @@ from tests.unit.server.api.hosts.migrating_host import MigratingHost, propose
 from tests.unit.server.services.audit.sample_entries import plant_entry
 from tests.unit.server.services.certificates.helpers import csr_for as build_api_csr
 from tests.unit.server.services.harness import NOW, MovableClock, certificate_params
+from tests.unit.server.web.access.helpers import configure_common
 
+LAN_ADDRESS = "192.168.1.20"
 DOMAIN = "store.shop.example"
 """The name of the certificate that most requests are about."""
 LABEL, HOST, PURPOSE = "confidential-label", "confidential-host", "confidential-purpose"
@@ -542,6 +545,12 @@ async def given_due_endpoint(scene: Scene) -> None:
     endpoint = MonitoredEndpoint(owner="shop", host=DOMAIN, port=8443, agent=HOST)
     await scene.services.endpoints.store.save("shop", [endpoint])
     scene.values["endpoint"] = endpoint.id
+
+
+async def given_name_on_lan(scene: Scene) -> None:
+    """Let every name resolve to a LAN address. Without a verified port, no request makes the server connect."""
+    configure_common(scene.services, automatic_endpoints=True, admin_lan_endpoints=True)
+    scene.services.endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address(LAN_ADDRESS)})
 
 
 async def given_endpoint(scene: Scene) -> None:

@@ -901,7 +901,22 @@ ENDPOINT = {"id": "{endpoint}"}
 NEW_ENDPOINT = {"owner": "shop", "address": "new.shop.example", "agent": HOST}
 ADDRESS_LIST = {"owner": NEW_ENDPOINT["owner"], "text": NEW_ENDPOINT["address"]}
 MONITORED_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}", "agent": HOST}
+LAN_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}"}
 ENDPOINT_ROUTES = (
+    Route("GET /api/v1/endpoints/lan-names", ADMINISTRATOR, query=LAN_CERTIFICATE),
+    Route(
+        "POST /api/v1/endpoints/lan-names",
+        ADMINISTRATOR,
+        json=LAN_CERTIFICATE | {"names": [DOMAIN], "confirmed_addresses": [harness.LAN_ADDRESS]},
+        given=harness.given_name_on_lan,
+    ),
+    Route("GET /ui/endpoints-lan", ADMINISTRATOR, query=LAN_CERTIFICATE),
+    Route(
+        "POST /ui/endpoints-lan",
+        ADMINISTRATOR,
+        form=LAN_CERTIFICATE | {"names": DOMAIN, "confirmed_addresses": harness.LAN_ADDRESS},
+        given=harness.given_name_on_lan,
+    ),
     Route("POST /api/v1/endpoints/import", WRITERS, json=ADDRESS_LIST),
     Route("GET /ui/endpoints-import", EDITORS),
     Route("POST /ui/endpoints-import", EDITORS, form=ADDRESS_LIST | {"confirmed": "on"}),

@@ -55,6 +55,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/discovery": {"by": "scan", "id": ALICE.place["seen"], "reason": "known"},
     "/findings": {"by": "scan"},
     "/endpoints/import": {"owner": OWNER, "text": "new.example", "preview": True},
+    "/endpoints/lan-names": {"certificate": f"{OWNER}/test/host0.example"},
     "/endpoints/from-certificate": {"certificate": f"{OWNER}/test/host0.example", "agent": "gateway"},
     "/endpoints": {"id": ALICE.place["endpoint"], "owner": OWNER, "address": "new.example", "agent": "gateway"},
     "/endpoint-checks": {"id": ALICE.place["endpoint"], "host": "gateway"},

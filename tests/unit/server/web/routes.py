@@ -91,6 +91,7 @@ GETS: Mapping[str, Get] = {
     "ui_endpoints.show_endpoint_page": Get(who=Role.OWNER, query=_ENDPOINT, about_one=True),
     "ui_endpoints.show_endpoint_form": Get(who=Role.SCOPED),
     "ui_endpoints.show_monitor_certificate_form": Get(who=Role.SCOPED, query=_MONITORED, about_one=True),
+    "ui_endpoints.show_lan_names_form": Get(who=Role.ADMIN, query=_MONITORED),
     "ui_endpoints.show_remove_endpoint_form": Get(who=Role.SCOPED, query=_ENDPOINT, about_one=True),
     "ui_issuers.show_issuers_page": Get(who=Role.PUBLIC),
     "ui_issuers.show_issuer_page": Get(who=Role.PUBLIC, query={"name": "test"}),
@@ -264,6 +265,7 @@ POSTS: Mapping[str, Post] = {
         who=Role.SCOPED, fields={"owner": "{owner}", "address": "{domain}", "agent": "gateway"}
     ),
     "ui_endpoints.submit_monitor_certificate": Post(who=Role.SCOPED, fields=_MONITORED),
+    "ui_endpoints.submit_confirm_lan_names": Post(who=Role.ADMIN, fields=_MONITORED),
     "ui_endpoints.submit_remove_endpoint": Post(who=Role.SCOPED, fields=_ENDPOINT),
     "ui_notifications.submit_save_receiver": Post(who=Role.ADMIN, fields={"name": "{name}", "url": "{domain}"}),
     "ui_notifications.submit_pause_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),

@@ -9,12 +9,13 @@ from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.assumed import DownloadStatus
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.automatic_rules import MAX_COMPARED_HOSTS, is_reported_by_host
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.hosts.legacy_reports import (
     is_quoted_by_probe,
     quotes_order_error,
@@ -57,6 +58,7 @@ class DeploymentCauses:
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
+        self._faulty_hosts = defaultdict[str, list[tuple[str, InstalledCertificate]]](list)  # by certificate key
         self._deletions: dict[str, str] = {}  # by certificate key
         self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
@@ -77,6 +79,8 @@ class DeploymentCauses:
                 self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
             elif facts.certificate_key:
                 self._deployments[facts.certificate_key][facts.host.name] = problem
+            if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
+                self._add_faulty_host(problem.key, facts)
             if facts.kind is HostProblemKind.DELETED:
                 self._deletions.setdefault(facts.certificate_key, problem.key)
 
@@ -99,6 +103,10 @@ class DeploymentCauses:
 
     def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
         """Return the cause of an endpoint's problem, if one cause explains what all its addresses serve."""
+        if isinstance(status.endpoint, AutomaticEndpoint):
+            for key, installed in self._faulty_hosts[status.endpoint.source_certificate]:
+                if is_reported_by_host(code, status, installed):
+                    return key
         if code == EndpointProblemCode.OUTDATED and status.endpoint.certificate in self._deletions:
             return self._deletions[status.endpoint.certificate]
         versions = {(served.managed, served.serial) for served in status.state.certificates}
@@ -117,6 +125,11 @@ class DeploymentCauses:
             group = build_endpoint_alert_key(EndpointProblemCode.OUTDATED, status.endpoint.owner)
             return self._installation.find_active(f"{group} {status.endpoint.key}")
         return cause
+
+    def _add_faulty_host(self, problem_key: str, facts: HostFacts) -> None:
+        hosts = self._faulty_hosts[facts.certificate_key]
+        if len(hosts) < MAX_COMPARED_HOSTS:
+            hosts.append((problem_key, self._get_deployment(facts.host, facts.certificate_key).installed))
 
     def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
         """Return the problem of the host that an endpoint's address names, if both serve the same old version.

@@ -52,7 +52,7 @@ def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> I
             subject=subject,
             severity=health.severity,
             outage_at=outage_at,
-            affects=(affected,),
+            affects=() if endpoint.is_automatic else (affected,),  # the certificate's row has the same reasons
             group=group,
             facts=status,
             describe=partial(_describe, now),

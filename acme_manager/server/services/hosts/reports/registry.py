@@ -154,6 +154,8 @@ class HostReportRegistry:
             report = report.without_facts()
         if self._shared.get_data_format() < formats.PENDING_DELIVERIES:
             report = report.without_pending_deliveries()
+        if self._shared.get_data_format() < formats.AUTOMATIC_ENDPOINTS:
+            report = report.without_verified_sites()
         return report
 
     def accept_report(

@@ -122,6 +122,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
         keys.DNS_ORDER_RESULTS,
         keys.DNS_TEST_RESULTS,
         keys.DNS_ZONE_FAILURES,
+        keys.ENDPOINT_NAMES,
         keys.ENDPOINT_RESULTS,
         keys.HELD_NAMES,
         keys.HOST,

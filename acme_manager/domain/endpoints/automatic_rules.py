@@ -1,0 +1,109 @@
+"""Decides which findings of a check count for an automatic endpoint. Nobody has set up such an endpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from ipaddress import ip_address
+
+from msgspec.structs import replace
+
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.verdict import VerdictCode
+from acme_manager.domain.endpoints.address_policy import is_lan_address
+from acme_manager.domain.endpoints.certificate_rules import ServedChain
+from acme_manager.domain.endpoints.probe_report import NAME_NOT_FOUND_ERROR
+from acme_manager.domain.endpoints.state import (
+    CHECK_INTERVAL_SECONDS,
+    AddressResult,
+    EndpointProblem,
+    EndpointProblemCode,
+    EndpointState,
+    Network,
+    record_check,
+)
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.hosts.host_report import InstalledCertificate
+
+MAX_COMPARED_HOSTS = 100
+"""How many of a certificate's faulty hosts are searched for the fault of an endpoint."""
+
+
+def select_automatic_problems(problems: Sequence[EndpointProblem], served: ServedChain) -> list[EndpointProblem]:
+    """Return the problems of a served certificate that count at an automatic endpoint."""
+    has_expired = served.verdict.has(VerdictCode.EXPIRED)
+    is_rejected = has_expired or any(problem.code is EndpointProblemCode.REJECTED for problem in problems)
+
+    def counts(problem: EndpointProblem) -> bool:
+        if problem.code is EndpointProblemCode.UNTRUSTED:
+            # The owner has chosen the CA of a managed certificate, even a staging CA whose root this server lacks.
+            return not is_rejected and (problem.is_outage or served.managed is None)
+        if problem.code is EndpointProblemCode.EXPIRING:
+            # The current version has its own renewal date and alerts.
+            return not served.is_current or has_expired or bool(problem.certificate)
+        return True
+
+    return list(filter(counts, problems))
+
+
+def record_automatic_check(
+    previous: EndpointState,
+    addresses: Sequence[AddressResult],
+    certificate_problems: Collection[EndpointProblem],
+    now: int,
+    *,
+    resolution_error: str = "",
+) -> EndpointState:
+    """Like `record_check`, without problems before a valid handshake, or for a public name that has left DNS."""
+    if resolution_error == NAME_NOT_FOUND_ERROR and previous.validated_in is Network.PUBLIC:
+        return EndpointState(
+            due_at=now + CHECK_INTERVAL_SECONDS, checked_at=now, error=resolution_error, validated_in=Network.PUBLIC
+        )
+    addresses = _skip_spare_addresses(previous, addresses)
+    state = record_check(previous, addresses, certificate_problems, now, resolution_error=resolution_error)
+    validated_in = _find_valid_network(addresses, certificate_problems, now) or previous.validated_in
+    if validated_in is not None:
+        return replace(state, validated_in=validated_in)
+    reasons = (problem.reason for problem in state.problems)
+    return replace(state, problems=(), error=state.error or next(reasons, ""))
+
+
+def is_reported_by_host(code: str, status: EndpointStatus, installed: InstalledCertificate) -> bool:
+    """Return True if a host's faulty deployment shows the same fault as an automatic endpoint's problem."""
+    probe = installed.served
+    if code == EndpointProblemCode.NOT_CHECKED or probe is None:
+        return False
+    if code == EndpointProblemCode.UNREACHABLE:
+        return not probe.shown
+    if code == EndpointProblemCode.UNTRUSTED and installed.lacks_chain:
+        return True
+    if code in {EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED} and (
+        status.endpoint.host in probe.failing_sites
+    ):
+        return True
+    return {served.serial for served in status.state.certificates} == {normalize_serial(probe.serial)}
+
+
+def _skip_spare_addresses(previous: EndpointState, addresses: Sequence[AddressResult]) -> Sequence[AddressResult]:
+    """Skip the addresses that don't answer while another address does, as visitors do. A known fault is not skipped."""
+    if all(result.certificate is None for result in addresses):
+        return addresses
+    faulty = {address for problem in previous.problems for address in problem.addresses}
+    return [
+        replace(result, skipped=True) if result.certificate is None and result.address not in faulty else result
+        for result in addresses
+    ]
+
+
+def _find_valid_network(
+    addresses: Sequence[AddressResult], problems: Collection[EndpointProblem], now: int
+) -> Network | None:
+    """Return the network of the first address whose certificate clients accept; None if there is no such address."""
+    rejected = set[str]()
+    for problem in problems:
+        has_expired = problem.outage_at is not None and problem.outage_at <= now
+        if problem.is_outage or has_expired or problem.code is EndpointProblemCode.UNTRUSTED:
+            rejected.update(problem.addresses)
+    for result in addresses:
+        if result.certificate is not None and result.address not in rejected:
+            return Network.LAN if is_lan_address(ip_address(result.address)) else Network.PUBLIC
+    return None
