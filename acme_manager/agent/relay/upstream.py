@@ -14,7 +14,7 @@ import trio
 
 from acme_manager.agent.relay.settings import RelaySettings, read_relay_settings
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
 from acme_manager.common.net.pool import ProxyAwareHttpTransport, read_response_body
 
 _log = structlog.get_logger(__name__)
@@ -73,7 +73,8 @@ class ChallengeFetcher:
                 errors[url] = str(error)
                 return
             responses[response.status] = response
-            remaining = 0 if response.status is HTTPStatus.OK else _TIMEOUT_AFTER_NOT_FOUND_SECONDS
+            is_final = response.status is HTTPStatus.OK or token == PROBE_TOKEN  # no node has the probe token
+            remaining = 0 if is_final else _TIMEOUT_AFTER_NOT_FOUND_SECONDS
             timeout.deadline = min(timeout.deadline, trio.current_time() + remaining)
 
         with timeout:

@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 from unittest.mock import ANY
 
 import pytest
+import trio
 from cryptography import x509
 
 from acme_manager.agent.flags import AgentFlags
@@ -15,7 +16,7 @@ from acme_manager.agent.relay import upstream
 from acme_manager.agent.relay.publishing import update_relay_settings
 from acme_manager.agent.relay.settings import read_relay_settings
 from acme_manager.common.config.model import Flags
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
 from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
 from tests.support.program import free_port
 from tests.support.tls import server_files
@@ -52,6 +53,8 @@ async def test_one_node_with_the_challenge_is_enough_and_its_404_is_unchanged(fi
             monkeypatch.setattr(upstream, "_TIMEOUT_AFTER_NOT_FOUND_SECONDS", 60)
             publish(file, *dead_urls, isolated.url, server.url)
             assert await fetcher.fetch(TOKEN) == (200, AUTHORIZATION.encode(), "text/plain")
+            with trio.fail_after(upstream._TIMEOUT_SECONDS - 1):
+                assert (await fetcher.fetch(PROBE_TOKEN)).status == 404
             monkeypatch.setattr(upstream, "_TIMEOUT_AFTER_NOT_FOUND_SECONDS", 0)
             direct = await client.get(f"{ACME_CHALLENGE_PATH}unknown")
             status, body, content_type = await fetcher.fetch("unknown")
