@@ -113,7 +113,8 @@ def test_reported_host_name_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
         told.validate_host_report(told.AgentHostReport(host=get_reported_host_name()))
 
 
-async def test_report_is_sent_on_change_and_hourly() -> None:
+async def test_report_is_sent_on_change_and_hourly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.agent.server.report.read_machine_id", lambda: "0123456789abcdef")
     server, reporter = Server(), HostReportSender()
     report = told.AgentHostReport(
         host="a",

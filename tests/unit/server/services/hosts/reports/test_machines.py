@@ -121,6 +121,21 @@ async def test_every_machine_has_one_row_and_only_clones_are_marked(nodes: Nodes
             assert marked & tokens.keys() == {other for other in tokens if tokens[other] == token_id} - {label}
 
 
+async def test_stopped_original_is_not_mistaken_for_the_old_name_of_a_later_clone(nodes: Nodes) -> None:
+    world = World(nodes, 0)
+    await world.start_leader()
+    (original,) = world.computers
+    clone = Computer("clone", name="staging")
+    world.computers.append(clone)
+    await world.run_agents(hours=4)
+    original.is_running = False
+    world.computers.append(Computer("later", name="test"))
+    await world.run_agents(hours=4)
+    clone.token_id = "own"
+    await world.run_agents(hours=4)
+    assert world.list_labels() == ["clone", "later", "original"]
+
+
 async def test_identifiers_add_a_bounded_number_of_rows(nodes: Nodes) -> None:
     world = World(nodes, 0)
     await world.start_leader()
