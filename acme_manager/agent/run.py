@@ -171,7 +171,7 @@ class AgentRunner:
     delivery_scheduler: DeliveryPassScheduler = attrs.field(factory=DeliveryPassScheduler)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
-    unconfigured_identity: str = ""  # not verified, because `setup` has yet to configure the web server
+    unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -426,7 +426,7 @@ class AgentRunner:
         )
         await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
-        to_verify = [identity for identity in prepared.identities_to_verify if identity != self.unconfigured_identity]
+        to_verify = [identity for identity in prepared.identities_to_verify if identity not in self.unconfigured]
         deployer = ServiceDeployer(prepared, hooks, self.verifier, to_verify, request)
         await deployer.verify_before_retries()
         steps = filterfalse(executor.is_in_order_backoff, prepared.steps)

@@ -19,6 +19,7 @@ from acme_manager.agent.cli.setup_session import (
     SetupSession,
     describe_renewal,
     install_certificate_files,
+    require_installed,
 )
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
@@ -78,7 +79,8 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
         session.enroll()
         plan.setup.save(places)
         try:
-            outcome = install_certificate_files(session.host, plan.entry, plan.config, plan.certificate_files)
+            outcome = install_certificate_files(session.host, [plan.entry], plan.config)
+            require_installed(session.host, outcome, plan.entry, plan.certificate_files)
             with plan.begin(interruption) as result:
                 start_agent_service(places)
         except (AcmeManagerError, OSError) as error:

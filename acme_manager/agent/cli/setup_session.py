@@ -73,7 +73,7 @@ def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: 
     """Ask the server what to set up, without using the enrollment token. Raises AcmeManagerError."""
     if flags.retry:
         setup = UnfinishedSetup.load(places)
-        tls = _build_agent_tls_flags(attrs.evolve(flags, pinned_key=setup.pinned_key), places)
+        tls = build_agent_tls_flags(attrs.evolve(flags, pinned_key=setup.pinned_key), places)
         host = HostEnroller(places=places, url=setup.url, tls=tls)
         setup = replace(
             setup,
@@ -82,11 +82,8 @@ def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: 
             enrollment=host.refresh_enrollment(setup.enrollment),
         )
         return SetupSession(host=host, setup=setup, flags=flags)
-    url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
-    enrollment_token = dialogue.ask_setting(
-        _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
-    ).text
-    host = HostEnroller(places=places, url=url, tls=_build_agent_tls_flags(flags, places))
+    url, enrollment_token = ask_for_server(dialogue, flags)
+    host = HostEnroller(places=places, url=url, tls=build_agent_tls_flags(flags, places))
     enrollment = host.submit_enrollment_token(enrollment_token)
     setup = UnfinishedSetup(
         url=url, pinned_key=flags.pinned_key, web_server=flags.web_server, replace=flags.replace, enrollment=enrollment
@@ -94,7 +91,16 @@ def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: 
     return SetupSession(host=host, setup=setup, flags=flags, enrollment_token=enrollment_token)
 
 
-def _build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> AgentFlags:
+def ask_for_server(dialogue: SettingPrompter, flags: SetupFlags) -> tuple[str, str]:
+    """Return the server's URL and the enrollment token. Raises ConfigInvalid."""
+    url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
+    enrollment_token = dialogue.ask_setting(
+        _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
+    )
+    return url, enrollment_token.text
+
+
+def build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> AgentFlags:
     """Return the agent's TLS flags. Without a client certificate in `flags`, use the service's client certificate."""
     certificate = flags.client_cert_file
     key = flags.client_key_file
@@ -107,18 +113,23 @@ def _build_agent_tls_flags(flags: SetupFlags, places: AgentInstallation) -> Agen
     return AgentFlags(tls_pinned_key=flags.pinned_key, client_cert_file=certificate, client_key_file=key)
 
 
-def install_certificate_files(
-    host: HostEnroller, entry: EnrolledEntry, config: str, required_files: Sequence[str] = ()
-) -> AgentRunResult:
-    """Write the agent's configuration, and have the agent install the certificate's files. Raises Conflict."""
+def install_certificate_files(host: HostEnroller, entries: Sequence[EnrolledEntry], config: str) -> AgentRunResult:
+    """Write the agent's configuration, and have the agent install the certificates' files. Raises Conflict."""
     write_config_file_atomically(host.places.config, config.encode())
-    is_new = not any(file.exists() for file in entry.files)  # so no site can serve the certificate yet
-    outcome = host.run_agent_once(entry.identity if is_new else "")
+    # No site can serve a certificate that has no files yet.
+    outcome = host.run_agent_once([entry.identity for entry in entries if not any(map(Path.exists, entry.files))])
     if outcome.exit_code == UNREACHABLE:
         raise Conflict(
             f"the agent can't get its certificates from the server: {outcome.problems[-1]}\nThis command has reached "
             f"the server at {host.url}. Check the agent's URL, TLS and proxy settings in {host.places.defaults}."
         )
+    return outcome
+
+
+def require_installed(
+    host: HostEnroller, outcome: AgentRunResult, entry: EnrolledEntry, required_files: Sequence[str]
+) -> None:
+    """Raise Conflict unless an agent run has installed the entry's certificate."""
     installed = _find_server_certificate(outcome, entry.identity)
     if installed and installed.key != entry.certificate_key:
         raise Conflict(
@@ -129,7 +140,6 @@ def install_certificate_files(
     if not all(Path(path).exists() for path in required_files or [str(key_file)]):
         message = "the certificate could not be installed, so nothing else was changed:"
         raise Conflict("\n".join((message, *outcome.problems)))
-    return outcome
 
 
 def _find_server_certificate(outcome: AgentRunResult, identity: str) -> Certificate | None:

@@ -21,8 +21,8 @@ from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.new_host import record_left_out_names
 from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
+from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.targets.model import TargetResult
-from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -32,11 +32,9 @@ from acme_manager.agent.setup.web_servers.detection import (
     detect_web_servers,
     get_web_server_name,
 )
-from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.domain.certificates.client_validation import TrustStore
 
 _OTHER_TARGETS_ADVICE = (
     "For another service, end the command with `sudo sh -s -- -target=container`, or java, mail or files"
@@ -115,15 +113,8 @@ def _change_web_server(
     if not (plan.server and plan.reloads_web_server):
         yield ComparisonResult()
         return
-    transaction = WebServerTransaction(
-        server=plan.server,
-        change=plan.change,
-        trust=TrustStore(read_trusted_roots(host.places.get_certificate_dir())),
-        interruption=interruption,
-        new_files=[plan.certificate.file],
-    )
     try:
-        with transaction.begin() as comparison:
+        with switch_sites([plan], host.places, interruption) as comparison:
             yield comparison
     except (AcmeManagerError, OSError):
         with suppress(AcmeManagerError, OSError):  # the server should show the result, but the user needs the cause

@@ -232,24 +232,29 @@ class AgentInstallation:
         ]
 
     def render_config_with_certificate(
-        self, entry: Mapping[str, Any], common_settings: Mapping[str, Any], *, replaces_hook: bool = False
+        self,
+        entry: Mapping[str, Any],
+        common_settings: Mapping[str, Any],
+        *,
+        replaces_hook: bool = False,
+        text: str = "",
     ) -> str:
         """Return the configuration text with a certificate entry, and with `common_settings` in `common`.
 
         Existing settings are not changed, except for `post_cmd_run` with `replaces_hook`. Raises Conflict if the entry
-        has a command and commands are disabled.
+        has a command and commands are disabled. A planned `text` takes the place of the file.
         """
         common = self._load_common_settings()
-        if common is None:
+        if common is None and not text:
             content = {
                 "common": {"certificate_dir": f"{self.get_certificate_dir()}/", "cmd_enabled": True, **common_settings}
             }
             return f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{format_config_entry_as_yaml(entry)}"
-        if "post_cmd_run" in entry and not common.cmd_enabled:
+        if "post_cmd_run" in entry and common and not common.cmd_enabled:
             raise Conflict(
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
             )
-        text = read_text_file(self.config)
+        text = text or read_text_file(self.config)
         existing_config = load_yaml_text(text) or {}
         try:
             for name, value in common_settings.items():

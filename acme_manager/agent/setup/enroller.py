@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -146,10 +146,10 @@ class HostEnroller:
             pull_only = _read_agent_flags(self.places, dict(os.environ)).pull_only
         return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
 
-    def run_agent_once(self, unconfigured_identity: str = "") -> AgentRunResult:
-        """Run the agent once with this host's configuration, without verifying `unconfigured_identity`."""
+    def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
+        """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = self.create_agent_runner()
-        return trio.run(attrs.evolve(runner, unconfigured_identity=unconfigured_identity).plan_and_apply)
+        return trio.run(attrs.evolve(runner, unconfigured=unconfigured).plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""

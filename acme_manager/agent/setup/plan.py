@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -63,9 +64,19 @@ class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan_host_setup(
-    server: WebServerDriver | None, enrollment: HostEnrollment, host: HostEnroller, *, replaces_exact: bool
+    server: WebServerDriver | None,
+    enrollment: HostEnrollment,
+    host: HostEnroller,
+    *,
+    replaces_exact: bool,
+    earlier: Sequence[HostSetupPlan] = (),
+    dropped_names: Collection[str] = (),
 ) -> HostSetupPlan:
-    """Inspect this host's files and plan the changes. Raises AcmeManagerError if the setup can't proceed."""
+    """Inspect this host's files and plan the changes. Raises AcmeManagerError if the setup can't proceed.
+
+    The plan builds on the `earlier` plans, which are applied together with it. Its configurations include theirs.
+    """
+    earlier_on_server = [plan for plan in earlier if plan.server is server]
     facts = server.kind if server else NGINX
     places = host.places
     enrolled = host.choose_entry(enrollment)
@@ -78,22 +89,26 @@ def plan_host_setup(
         now=SystemClock().now(),
         installed_files=enrolled.files,
         replaces_exact=replaces_exact,
+        earlier=[plan.certificate for plan in earlier_on_server],
+        dropped_names=dropped_names,
     )
-    config = places.render_config_with_certificate(entry, facts.common)
+    render_config = partial(places.render_config_with_certificate, common_settings=facts.common)
+    config = render_config(entry, text=earlier[-1].initial_config if earlier else "")
+    earlier_config = earlier[-1].final_config if earlier else ""
     plan = HostSetupPlan(
         entry=enrolled,
         certificate=new,
         server=server,
         initial_config=config,
         fallback_config=config,
-        final_config=config,
+        final_config=render_config(entry, text=earlier_config) if earlier else config,
     )
     if server is None:
         return plan
     if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:
-        change = _plan_web_server_change(server, new)
+        change = _plan_web_server_change(server, new, earlier_on_server)
     except WebConfigUnreadable as error:  # the usual reload may not reach this web server
         note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
@@ -103,7 +118,7 @@ def plan_host_setup(
     existing = existing_entries.get(enrolled.identity)
     old_hook = existing.post_cmd_run if existing else ""
     replaces_hook = is_superseded_hook(old_hook, server)
-    fallback_config = places.render_config_with_certificate(entry, facts.common, replaces_hook=replaces_hook)
+    fallback_config = render_config(entry, replaces_hook=replaces_hook, text=earlier_config)
     agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
     if change.check and not agent_verifies_sites:
         entry["check"] = change.check
@@ -111,7 +126,7 @@ def plan_host_setup(
         (certificate.path for certificate in change.previous if certificate.managed), change.served_files
     )
     final_config = places.remove_deployment_check(
-        places.render_config_with_certificate(entry, facts.common, replaces_hook=replaces_hook), change.check, displaced
+        render_config(entry, replaces_hook=replaces_hook, text=earlier_config), change.check, displaced
     )
     notes = [
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
@@ -144,12 +159,15 @@ def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) 
     return " ".join(sentences)
 
 
-def _plan_web_server_change(server: WebServerDriver, new: NewCertificate) -> WebServerConfigChange:
+def _plan_web_server_change(
+    server: WebServerDriver, new: NewCertificate, earlier: Sequence[HostSetupPlan]
+) -> WebServerConfigChange:
     """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
-    server.require_safe_to_run(())
-    require_main_file_in_use(server)
+    if not earlier:
+        server.require_safe_to_run(())
+        require_main_file_in_use(server)
     try:
-        change = server.plan_change(new)
+        change = server.plan_change(new, [edit for plan in earlier for edit in plan.change.edits])
         require_ports_available(server, change.outcomes)
     except WebServerRefused as error:
         return _leave_out_all_names(new, error)

@@ -20,10 +20,12 @@ class Interruption:
     """Remembers a signal until the next point at which the work can be rolled back."""
 
     def __init__(self) -> None:
+        self.was_requested = False  # stays set after `ignore`
         self._signal_name = ""
 
     def record(self, number: int, _frame: object) -> None:
         """Handle a signal."""
+        self.was_requested = True
         self._signal_name = signal.Signals(number).name
 
     def check(self) -> None:

@@ -731,13 +731,13 @@ def test_new_certificate_is_verified_only_after_the_site_is_edited(
     shutil.rmtree(offer(monkeypatch, tmp_path, "new", "ECDSA").parent)
     runs = []
 
-    def run_agent(_host: HostEnroller, unconfigured_identity: str = "") -> AgentRunResult:
+    def run_agent(_host: HostEnroller, unconfigured=()) -> AgentRunResult:
         file = offer(monkeypatch, tmp_path, "new", "ECDSA")
-        runs.append((str(file) in nginx_site.read_text(), unconfigured_identity))
+        runs.append((str(file) in nginx_site.read_text(), *unconfigured))
         return AgentRunResult()
 
     monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent)
-    assert (setup("-yes")[0], runs) == (0, [(False, "new"), (True, "")])
+    assert (setup("-yes")[0], runs) == (0, [(False, "new"), (True,)])
 
 
 @pytest.mark.parametrize(
