@@ -10,6 +10,7 @@ from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
 from acme_manager.agent.setup.targets.dialogue import declare_question_flags
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.config.flag_types import flag, flag_group
+from acme_manager.domain.hosts.migration import MIGRATION_FLAG
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG, list_offered_targets
 
 _OFFERED_TARGET_IDS = [target.id for target in list_offered_targets() if target.has_install_command]
@@ -30,6 +31,12 @@ class SetupFlags:
         "mutual TLS. The agent also uses this certificate for all later connections.",
     )
     client_key_file: str = flag(KEY_FLAG, "", "PEM file with the private key of the TLS client certificate.")
+    migrate: bool = flag(
+        MIGRATION_FLAG,
+        False,
+        "Propose all certificates and sites of this host, and migrate those that a person confirms. The install "
+        "command for a host sets this flag.",
+    )
     target: str = flag(
         TARGET_FLAG,
         "",
@@ -50,10 +57,10 @@ class SetupFlags:
     )
     yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")
     retry: bool = flag(
-        "retry", False, "Repeat the most recent setup if it failed or left out a name. Needs no enrollment token."
+        "retry", False, "Continue the most recent setup or migration that is unfinished. Needs no enrollment token."
     )
     force: bool = flag("force", False, "With -undo: go back even to a certificate that clients reject.")
-    undo: bool = flag("undo", False, "Undo the changes of the most recent setup or service command on this host.")
+    undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
     undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
     reload: str = flag(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -12,12 +13,15 @@ import attrs
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
+from acme_manager.agent.cli.setup_migration import migrate_host
 from acme_manager.agent.cli.setup_session import contact_server
 from acme_manager.agent.cli.setup_target import plan_target_install
 from acme_manager.agent.cli.setup_undo import undo_setups
 from acme_manager.agent.cli.setup_web_server import plan_web_server_install
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import UnfinishedSetup
+from acme_manager.agent.setup.migration.state import find_migration_to_retry, lock_migrations
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
@@ -45,6 +49,10 @@ def main(words: Sequence[str]) -> int:
         exit_with_usage_error(
             "acme-manager-client setup: -retry repeats the most recent setup with its server: run "
             "`acme-manager-client setup -retry` without -undo, -server and -pinned-key"
+        )
+    if flags.migrate and (flags.undo or flags.retry):
+        exit_with_usage_error(
+            "acme-manager-client setup: -undo and -retry find a migration themselves: remove -migrate"
         )
     if flags.undo and flags.web_server:
         exit_with_usage_error(
@@ -78,13 +86,28 @@ def _set_up_host(flags: SetupFlags) -> int:
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
     if flags.undo:
-        return undo_setups(places, dialogue, flags)
+        with lock_migrations(places) if places.migrations.exists() else nullcontext():
+            return undo_setups(places, dialogue, flags)
+    retried = find_migration_to_retry(places) if flags.retry else None
+    if flags.migrate or retried:
+        _reject_flags_of_single_certificates(flags)
+        return migrate_host(places, dialogue, flags, retried)
     target = _select_target(flags, places)
     _reject_flags_of_other_targets(flags, target)
     session = contact_server(places, dialogue, flags)
     if target.id == DEFAULT_TARGET_ID:
         return run_install_command(session, dialogue, partial(plan_web_server_install, session, dialogue))
     return run_install_command(session, dialogue, partial(plan_target_install, session, target, dialogue))
+
+
+def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
+    values = {**flags.answers, "target": flags.target, "web-server": flags.web_server, "replace": flags.replace}
+    for name, value in values.items():
+        if value:
+            exit_with_usage_error(
+                f"acme-manager-client setup: -{name} does not apply to a migration, which finds the services itself: "
+                f"remove -{name}. To change a service afterwards, use `{SERVICE_COMMAND} change`"
+            )
 
 
 def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:

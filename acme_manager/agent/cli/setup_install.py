@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.agent.cli.setup_dialogue import confirm, print_lines
 from acme_manager.agent.cli.setup_session import (
@@ -62,7 +63,7 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
         plan = make_plan()
         names = plan.setup.enrollment.names
         superseded = renewals.find_superseded_certificates(places, names) if plan.switches_local_service else ()
-        record = _build_undo_record(plan, places, renewals.list_renewal_files(superseded))
+        record = _build_plan_record(plan, places, renewals.list_renewal_files(superseded))
         print_lines([*plan.summary, *renewals.describe_planned_stop(superseded, keeps_hooks=True)])
         address_change = session.plan_address_change()
         if address_change:
@@ -96,15 +97,25 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
     return 0
 
 
-def _build_undo_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
+def build_undo_record(places: AgentInstallation, name: str, own_files: Sequence[Path] = ()) -> HostSetupMetadata:
+    """Return the record of a setup that changes only the agent's files, which include `own_files`."""
     return HostSetupMetadata(
-        name=plan.setup.enrollment.names[0],
-        web_server=plan.reloaded_web_server,
-        own=[str(path.absolute()) for path in (places.config, places.token, places.defaults, *plan.own_files)],
-        edited=[str(path) for path in plan.web_server_files],
-        uses=plan.certificate_files,
+        name=name,
+        web_server="",
+        own=[str(path.absolute()) for path in (places.config, places.token, places.defaults, *own_files)],
+        edited=(),
+        uses=(),
         was_enabled=is_agent_service_enabled(places),
         permissions=read_service_permissions(places.load_config(pull_only=True)),
+    )
+
+
+def _build_plan_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
+    return replace(
+        build_undo_record(places, plan.setup.enrollment.names[0], plan.own_files),
+        web_server=plan.reloaded_web_server,
+        edited=[str(path) for path in plan.web_server_files],
+        uses=plan.certificate_files,
         renewal_files=renewal_files,
     )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -63,10 +62,8 @@ class SetupSession:
         """Use up the enrollment token, and save the agent's connection settings. Raises AcmeManagerError."""
         host = self.host
         token = host.submit_enrollment_token(self.enrollment_token, True).token if self.enrollment_token else ""
-        if token:
-            host.places.write_server_connection_settings(self.setup.url, self.setup.pinned_key, token, os.environ)
-        if self.flags.client_cert_file:
-            host.places.write_client_certificate_flags(host.tls.client_cert_file, host.tls.client_key_file)
+        if token or self.flags.client_cert_file:
+            host.save_connection_settings(token)
 
 
 def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags) -> SetupSession:

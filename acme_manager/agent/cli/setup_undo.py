@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 import trio
@@ -26,6 +27,7 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.migration.undo import describe_migration_undo, undo_migrations
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -55,7 +57,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     setups = list_undoable_setups(places.undo_records)
     if not setups:
         raise Conflict(f"there is nothing to undo: no setup is recorded in {places.undo_records}")
-    selected_setups = setups if flags.undo_all else setups[:1]
+    selected_setups = setups if flags.undo_all else _select_most_recent(setups)
     earlier_setups = setups[len(selected_setups) :]
     agent_files = compute_reverted_agent_files(selected_setups)
     if agent_files is None and not flags.undo_all and setups[0].metadata.description:
@@ -71,6 +73,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     _print_undo_plan(selected_setups, agent_files, uninstalls=uninstalls)
     print_lines(_warn_about_restored_passwords(places, agent_files or {}))
     print_lines(web_server_undo.summary)
+    print_lines(describe_migration_undo(places, selected_setups))
     if flags.dry_run:
         print("Nothing was changed.")
         return 0
@@ -84,7 +87,8 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
             _forget_reverted_sites(previous_config, web_server_undo.edits)
         _revert_agent(places, agent_files or {}, selected_setups)
         config = _load_valid_config(places)
-        undoes_install = not all(setup.metadata.description for setup in selected_setups)
+        notes = [*notes, *undo_migrations(places, selected_setups, earlier_setups, config, interruption)]
+        undoes_install = not all(setup.metadata.description or setup.metadata.migration for setup in selected_setups)
         if undoes_install or _has_unfinished_service_changed(places, previous_config, config):
             places.unfinished_setup.unlink(missing_ok=True)
         for setup in selected_setups:
@@ -107,6 +111,14 @@ def _forget_reverted_sites(config: AgentConfig, edits: Sequence[ConfigFileEdit])
         files = map(str, get_certificate_paths(config.common, identity).list_public_paths())
         if any(edit.after.count(file) < edit.before.count(file) for file in files for edit in edits):
             forget_web_sites(config.common, identity)
+
+
+def _select_most_recent(setups: Sequence[UndoableHostSetup]) -> Sequence[UndoableHostSetup]:
+    """Return the records of the most recent command. A migration and its retries have several records."""
+    migration_id = setups[0].metadata.migration
+    if not migration_id:
+        return setups[:1]
+    return list(takewhile(lambda setup: setup.metadata.migration == migration_id, setups))
 
 
 def _has_unfinished_service_changed(
@@ -225,6 +237,8 @@ def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mappi
 
 
 def _describe_setup(setup: UndoableHostSetup) -> str:
+    if setup.metadata.migration:
+        return "the migration of this host"
     return setup.metadata.description or f"the setup for {setup.metadata.name}"
 
 
@@ -276,8 +290,8 @@ def _print_undo_summary(
             f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
             f"{places.get_certificate_dir()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
         )
-    if earlier_setups and earlier_setups[0].metadata.description:
-        print(f"Running this command again would undo {earlier_setups[0].metadata.description}")
+    if earlier_setups and (earlier_setups[0].metadata.description or earlier_setups[0].metadata.migration):
+        print(f"Running this command again would undo {_describe_setup(earlier_setups[0])}")
     elif earlier_setups:
         print(
             "Only the most recent setup was undone. This host is still set up for the certificate "

@@ -65,6 +65,7 @@ from acme_manager.domain.certificates.names import quote_domain_for_api_path
 from acme_manager.domain.endpoints.probe_report import DueChecksResponse, EndpointProbeReport
 from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.text.sanitize import refuse_private_keys
 from acme_manager.domain.times import parse_http_date
@@ -124,6 +125,7 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     key_type: str = ""  # of the issued certificate; older servers do not send it
     uid: str = ""  # of the certificate; older servers do not send it
     readable_certificates: Sequence[Certificate] | None = None  # with the host's existing token; None: no token
+    staging: bool = False  # the certificate is from a staging CA; older servers do not send it
 
 
 class ServerClient:
@@ -171,6 +173,11 @@ class ServerClient:
         body = {"code": code, "host": host, "trouble": failure_reason, "machine_id": read_machine_id()}
         document = await self._send_write_request("POST", "/invitation/host", body, timeout=READ_TIMEOUT_SECONDS)
         return self._parse_response_document(_parse_host_enrollment, document)
+
+    async def send_migration_request(self, path: str, params: object) -> MigrationStatus:
+        """Send one of the messages of a host migration, and return the migration's status."""
+        document = await self._send_write_request("POST", f"/invitation/migration{path}", msgspec.to_builtins(params))
+        return self._parse_response_document(lambda status: msgspec.convert(status, MigrationStatus), document)
 
     async def fetch_upgrade_script(self) -> str:
         """Return the shell script that upgrades the agent, from the first server that answers."""
@@ -620,7 +627,13 @@ def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:
     entry = document["certificate"]
     key_type = document.get("key_type") or entry.get("key_type", "")
     return HostEnrollment(
-        document["owner"], document["names"], entry, document["token"], key_type, document.get("uid", "")
+        document["owner"],
+        document["names"],
+        entry,
+        document["token"],
+        key_type,
+        document.get("uid", ""),
+        staging=document.get("staging") is True,
     )
 
 

@@ -23,7 +23,7 @@ from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
 from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.service_permissions import ServicePermissions
 from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, is_any_file_mentioned, read_text_losslessly
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import KeyPath, load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -86,6 +86,7 @@ class AgentInstallation:
         f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}"
     )  # for `-undo`; root only, as they contain tokens
     unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `-retry`
+    migrations = ChildPathDescriptor("etc/acme-manager/set-ups/migrations")  # root only, as they contain secrets
 
     @property
     def has_systemd_service(self) -> bool:
@@ -368,6 +369,7 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""  # of a `service change` or `service remove`, without secrets
     changed_service: str = ""  # the key that a local service had before `service change`
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
+    migration: str = ""  # the ID of a host migration, whose consecutive records are undone together
 
 
 class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -419,25 +421,72 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextmanager
 def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iterator[None]:
-    """Save copies of the files before and after the block, for `setup -undo`. Only root can read the copies."""
+    """Save copies of the files before and after the block, for `setup -undo`. Only root can read the copies.
+
+    The first record of a migration stays even if no file changes, because its undo also removes the challenge routes.
+    """
+    starts_migration = metadata.migration and not any(
+        setup.metadata.migration == metadata.migration for setup in list_undoable_setups(undo_dir)
+    )
+    folder = _choose_record_folder(undo_dir)
+    paths = (*metadata.own, *metadata.edited)
+    before = _copy_existing_files(paths, folder / _BEFORE_DIR)
+    try:
+        with _saving_metadata(folder, metadata):
+            yield
+    finally:
+        if _copy_existing_files(paths, folder / _AFTER_DIR) == before and not starts_migration:
+            shutil.rmtree(folder)
+
+
+@contextmanager
+def record_edits_for_undo(
+    undo_dir: Path, metadata: HostSetupMetadata, edits: Sequence[ConfigFileEdit]
+) -> Iterator[None]:
+    """Record the planned edits of one certificate, which the block makes together with those of other certificates."""
+    folder = _choose_record_folder(undo_dir)
+    (folder / _AFTER_DIR).mkdir(parents=True)
+    for edit in edits:
+        for stage, text in ((_BEFORE_DIR, edit.before), (_AFTER_DIR, edit.after)):
+            copy = folder / stage / edit.path.relative_to("/")
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            write_config_file_atomically(copy, text.encode("utf-8", "surrogateescape"))
+    try:
+        with _saving_metadata(
+            folder, msgspec.structs.replace(metadata, own=(), edited=[str(edit.path) for edit in edits])
+        ):
+            yield
+    finally:
+        if not is_any_file_mentioned(metadata.uses, edits):
+            shutil.rmtree(folder)
+
+
+def close_interrupted_records(undo_dir: Path) -> None:
+    """Complete the records of a killed migration with the files as they are now. No migration may be running."""
+    for setup in list_undoable_setups(undo_dir):
+        if setup.metadata.migration and not (setup.folder / _AFTER_DIR).exists():
+            _copy_existing_files(setup.metadata.own, setup.folder / _AFTER_DIR)
+
+
+def _choose_record_folder(undo_dir: Path) -> Path:
     undo_dir.mkdir(parents=True, exist_ok=True)
     undo_dir.chmod(0o700)
     number = max((int(child.name) for child in undo_dir.iterdir() if child.name.isdecimal()), default=0) + 1
-    folder = undo_dir / str(number)
-    paths = (*metadata.own, *metadata.edited)
+    return undo_dir / str(number)
+
+
+@contextmanager
+def _saving_metadata(folder: Path, metadata: HostSetupMetadata) -> Iterator[None]:
+    """Save a record's metadata before the block, and add the Apache modules that the block has enabled."""
     previous_modules = list_enabled_apache_modules()
-    before = _copy_existing_files(paths, folder / _BEFORE_DIR)
+    write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
     try:
-        (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
         yield
     finally:
-        if _copy_existing_files(paths, folder / _AFTER_DIR) == before:
-            shutil.rmtree(folder)
-        else:
-            metadata = msgspec.structs.replace(
-                metadata, modules=sorted(list_enabled_apache_modules() - previous_modules)
-            )
-            (folder / _METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
+        modules = sorted(list_enabled_apache_modules() - previous_modules)
+        if modules:
+            metadata = msgspec.structs.replace(metadata, modules=modules)
+            write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
 
 
 def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:

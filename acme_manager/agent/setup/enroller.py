@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 import attrs
 import msgspec
@@ -19,6 +20,7 @@ from acme_manager.agent.setup.new_host import (
     EnrolledEntry,
     HostEnrollment,
     choose_enrolled_entry,
+    fetch_readable_certificates,
     refresh_enrollment,
     submit_enrollment_token,
 )
@@ -31,8 +33,11 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.portable.server_url import API_PATH
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
+
+_Response = TypeVar("_Response")
 
 
 class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,6 +127,13 @@ class HostEnroller:
         submit = partial(
             submit_enrollment_token, self.url, self.tls, enrollment_token, redeem=consume, setup_error=error_message
         )
+        return self.send_with_api_token(submit)
+
+    def send_with_api_token(self, submit: Callable[..., Awaitable[_Response]]) -> _Response:
+        """Call `submit` with the host's API token and certificate folder, or without them if the host was removed.
+
+        Raises Conflict if this host is enrolled at another server.
+        """
         try:
             return trio.run(submit, self.places.read_existing_api_token(), self.places.get_certificate_dir())
         except NotAuthenticated as error:
@@ -134,8 +146,20 @@ class HostEnroller:
 
     def refresh_enrollment(self, enrollment: HostEnrollment) -> HostEnrollment:
         """Return an earlier enrollment with the certificate as it is now. Raises AcmeManagerError."""
+        return refresh_enrollment(enrollment, self.list_readable_certificates())
+
+    def list_readable_certificates(self) -> Sequence[Certificate]:
+        """Return the certificates that this host's API token can read. Raises AcmeManagerError."""
         token = self.places.read_existing_api_token()
-        return trio.run(refresh_enrollment, self.url, self.tls, token, self.places.get_certificate_dir(), enrollment)
+        return trio.run(fetch_readable_certificates, self.url, self.tls, token, self.places.get_certificate_dir())
+
+    def save_connection_settings(self, new_token: str) -> None:
+        """Have the agent connect as this command does. Without `new_token`, the agent keeps its token and server."""
+        if new_token:
+            self.places.write_server_connection_settings(self.url, self.tls.tls_pinned_key, new_token, os.environ)
+        client_files = (self.tls.client_cert_file, self.tls.client_key_file)
+        if self.tls.client_cert_file and client_files != self.places.read_client_certificate_paths():
+            self.places.write_client_certificate_flags(*client_files)
 
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""

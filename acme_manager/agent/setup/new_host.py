@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import httpx
@@ -30,8 +31,10 @@ __all__ = [
     "EnrolledEntry",
     "HostEnrollment",
     "choose_enrolled_entry",
+    "fetch_readable_certificates",
     "list_listening_addresses",
     "list_running_config_files",
+    "open_setup_client",
     "record_left_out_names",
     "refresh_enrollment",
     "submit_enrollment_token",
@@ -46,16 +49,23 @@ async def submit_enrollment_token(
     `token` is an API token that this host already has, and `folder` is where its agent keeps certificates. Raises the
     server's error if it refuses the enrollment token, and NotAuthenticated if it refuses the API token.
     """
+    async with open_setup_client(url, tls, token, folder) as server_client:
+        enrollment = await server_client.send_enrollment_request(
+            code, get_reported_host_name() if redeem else "", setup_error
+        )
+        if redeem or not token:
+            return enrollment
+        return replace(enrollment, readable_certificates=await _list_readable_certificates(server_client))
+
+
+@asynccontextmanager
+async def open_setup_client(url: str, tls: AgentFlags, token: str, folder: Path | None) -> AsyncIterator[ServerClient]:
+    """Open a client that needs no configuration of the agent. Raises NotAuthenticated if the token is refused."""
     tokens = RenewedTokenStore().list_tokens(folder, token) if token else ()
     access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
     async with open_server_client(access, CommonSection()) as server_client:
         try:
-            enrollment = await server_client.send_enrollment_request(
-                code, get_reported_host_name() if redeem else "", setup_error
-            )
-            if redeem or not token:
-                return enrollment
-            return replace(enrollment, readable_certificates=await _list_readable_certificates(server_client))
+            yield server_client
         except ServerRejectedRequest as error:
             if error.status != httpx.codes.UNAUTHORIZED:
                 raise
@@ -71,14 +81,14 @@ async def _list_readable_certificates(server_client: ServerClient) -> Sequence[C
         return ()  # the enrollment explains which token the host needs
 
 
-async def refresh_enrollment(
-    url: str, tls: AgentFlags, token: str, folder: Path, enrollment: HostEnrollment
-) -> HostEnrollment:
-    """Return an earlier enrollment with the certificate's current names and key type. Raises AcmeManagerError."""
-    tokens = RenewedTokenStore().list_tokens(folder, token)
-    access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
-    async with open_server_client(access, CommonSection()) as server_client:
-        readable = await _list_readable_certificates(server_client)
+async def fetch_readable_certificates(url: str, tls: AgentFlags, token: str, folder: Path) -> Sequence[Certificate]:
+    """Return the certificates that an API token can read. Raises AcmeManagerError."""
+    async with open_setup_client(url, tls, token, folder) as server_client:
+        return await _list_readable_certificates(server_client)
+
+
+def refresh_enrollment(enrollment: HostEnrollment, readable: Sequence[Certificate]) -> HostEnrollment:
+    """Return an earlier enrollment with the certificate's current names and key type. Raises Conflict."""
     name = get_entry_file_stem(enrollment.entry)
     for certificate in readable:
         if certificate.key == f"{enrollment.owner}/{name}":

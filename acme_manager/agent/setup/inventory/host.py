@@ -12,6 +12,7 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.host_files import read_chain
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
 from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
@@ -29,6 +30,7 @@ from acme_manager.domain.certificates.keys import (
     find_x509_extension,
 )
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
 class HostInventory(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +71,19 @@ def take_inventory(places: AgentInstallation) -> HostInventory:
         client_certificates=survey.client_certificates,
         problems=problems,
     )
+
+
+def find_trusted_file(places: AgentInstallation, names: Sequence[str], own_files: Iterable[Path]) -> str:
+    """Return a trusted certificate among `own_files`, or one that a service other than a site has for these names."""
+    trust = TrustStore(read_trusted_roots(None))
+    for file in own_files:
+        chain = read_chain(file)
+        if chain and _has_trusted_root(chain, trust):
+            return str(file)
+    for candidate in take_inventory(places).candidates:
+        if candidate.is_trusted and candidate.targets and any(is_name_covered(names, name) for name in candidate.names):
+            return candidate.file
+    return ""
 
 
 def _list_used_certificates(survey: HostSurvey) -> Iterator[_UsedCertificate]:

@@ -47,23 +47,28 @@ def list_renewal_files(certificates: Iterable[ClientCertificate]) -> Sequence[st
 
 def describe_planned_stop(certificates: Sequence[ClientCertificate], *, keeps_hooks: bool = False) -> Sequence[str]:
     """Return the part of a confirmation that says which renewals and hooks will stop."""
-    lines = []
-    for certificate in certificates:
-        if not certificate.is_renewed:
-            continue
-        if certificate.client != CERTBOT:
-            lines.append(f"  {certificate} is renewed until you change {_describe_jobs(certificate)}.")
-        elif keeps_hooks and certificate.hooks:
-            lines.append(f"  {certificate} will still be renewed, because of its hooks.")
-        else:
-            lines.append(f"  {certificate} will no longer be renewed, once no service reads its files.")
-        lines += [f"    Runs only with these renewals: {hook}" for hook in certificate.hooks]
+    lines = [
+        line for certificate in certificates for line in describe_stopping_renewal(certificate, keeps_hooks=keeps_hooks)
+    ]
     if not lines:
         return []
     searched = (
         f"Searched for users of the files: {', '.join(SEARCHED_PLACES)}. Copies on other machines can't be found."
     )
     return ["\nRenewals by other ACME clients:", *lines, searched]
+
+
+def describe_stopping_renewal(certificate: ClientCertificate, *, keeps_hooks: bool = False) -> Iterator[str]:
+    """Yield what will become of one certificate's renewals and hooks."""
+    if not certificate.is_renewed:
+        return
+    if certificate.client != CERTBOT:
+        yield f"  {certificate} is renewed until you change {_describe_jobs(certificate)}."
+    elif keeps_hooks and certificate.hooks:
+        yield f"  {certificate} will still be renewed, because of its hooks."
+    else:
+        yield f"  {certificate} will no longer be renewed, once no service reads its files."
+    yield from (f"    Runs only with these renewals: {hook}" for hook in certificate.hooks)
 
 
 def stop_renewals(

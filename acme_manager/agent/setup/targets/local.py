@@ -26,6 +26,7 @@ from acme_manager.agent.files.permissions import FileOwnership, read_file_permis
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.host import find_trusted_file
 from acme_manager.agent.setup.inventory.old_files import fail_checks_of_old_files
 from acme_manager.agent.setup.targets.dialogue import describe_setting
 from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
@@ -62,7 +63,7 @@ class LocalTargetPlan:
     @property
     def summary(self) -> Sequence[str]:
         """The changes, and the lines that the service needs."""
-        return [*self._describe_answers(), *self._describe_deployment(), *self._describe_service_settings()]
+        return [*self._describe_answers(), *self._describe_deployment(), *self.describe_service_settings()]
 
     @property
     def own_files(self) -> Sequence[Path]:
@@ -138,7 +139,8 @@ class LocalTargetPlan:
         if self.drop_in:
             yield f"{self.drop_in} will let the agent's sandboxed service write the folder."
 
-    def _describe_service_settings(self) -> Iterator[str]:
+    def describe_service_settings(self) -> Iterator[str]:
+        """Yield the lines that the user has to add to the service's configuration."""
         dialogue = self.request.dialogue
         if PASSWORD_QUESTION in dialogue.current and dialogue.has_changed(PASSWORD_QUESTION):
             yield "Put the new password into the service's configuration first, or the service can't open the keystore."
@@ -201,6 +203,7 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
         other_names = {get_short_name(other) for other in services if other != existing and not other.is_source_only}
         if name in other_names or name in config.destinations:
             raise Conflict(f"this host already has a service or destination '{name}': choose another -name")
+    _require_no_switch_to_staging(request, existing)
     drop_in = None
     wait_seconds = START_WAIT_SECONDS
     if isinstance(settings, CertificateExport):
@@ -219,6 +222,18 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     )
     plan.render_config()  # fails if the file's YAML style prevents the edit
     return plan
+
+
+def _require_no_switch_to_staging(request: TargetRequest, existing: LocalService | None) -> None:
+    if not request.enrollment.staging or (existing and existing.identity == request.entry.identity):
+        return
+    own_files = [Path(existing.key, "fullchain.pem")] if existing else []
+    trusted_file = find_trusted_file(request.host.places, request.enrollment.names, own_files)
+    if trusted_file:
+        raise Conflict(
+            f"the certificate is from a staging CA, and would replace the trusted certificate {trusted_file}: "
+            "switch the certificate to a production issuer, and run the install command again"
+        )
 
 
 def _has_unit_failed(unit: str) -> bool:

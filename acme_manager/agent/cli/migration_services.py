@@ -1,0 +1,99 @@
+"""Sets up the catalogue's targets for the services of a migrated certificate that are not web sites."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+
+from msgspec.structs import replace
+
+from acme_manager.agent.cli.setup_target import apply_target_plan
+from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.host import take_inventory
+from acme_manager.agent.setup.inventory.model import Candidate, FileUser
+from acme_manager.agent.setup.new_host import HostEnrollment
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
+from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.domain.targets.catalogue import require_target
+
+_MAIL = "mail"
+_FILES = "files"  # also for containers, whose own target would restart them before they mount the new folder
+_EXPORTS_FOLDER = "etc/ssl/acme-manager"
+_SINGLE_MAIL_SERVICE_ANSWERS = {
+    "postfix": {"reload-command": "postfix reload", "check": "localhost:25/smtp"},
+    "dovecot": {"reload-command": "doveadm reload", "check": "localhost:993"},
+}
+
+
+def set_up_services(
+    host: HostEnroller,
+    candidate: Candidate,
+    enrollment: HostEnrollment,
+    record: HostSetupMetadata,
+    interruption: Interruption,
+) -> TargetResult:
+    """Export the certificate for each service, and return what the user still has to do. Raises AcmeManagerError."""
+    lines = list[str]()
+    notes = list[str]()
+    is_complete = True
+    for name, users in _group_users(candidate).items():
+        plan = _plan_service(host, enrollment, name, users)
+        with record_changes_for_undo(host.places.undo_records, replace(record, own=list(map(str, plan.own_files)))):
+            result = apply_target_plan(plan, host.places, interruption)
+        steps = [] if name == _MAIL else list(_list_manual_steps(host.places, candidate, users, plan))
+        lines += [f"{name}:", *result.lines]
+        if steps or not result.is_complete:
+            notes += plan.describe_service_settings()
+            lines += steps
+            is_complete = False
+    return TargetResult(lines=lines, notes=notes, is_complete=is_complete)
+
+
+def _group_users(candidate: Candidate) -> Mapping[str, Sequence[FileUser]]:
+    """Return the users that share an export, by the name of its folder. A certificate without users gets files."""
+    groups: dict[str, list[FileUser]] = {}
+    for user in candidate.users:
+        if user.target:
+            name = _MAIL if user.target == _MAIL else re.sub(r"[^\w-]", "_", user.service)
+            groups.setdefault(name, []).append(user)
+    return groups or {_FILES: []}
+
+
+def _plan_service(
+    host: HostEnroller, enrollment: HostEnrollment, name: str, users: Sequence[FileUser]
+) -> LocalTargetPlan:
+    """Plan a new export, or the export of an earlier run with the settings that it has now."""
+    entry = host.choose_entry(enrollment)
+    services = list_local_services(host.places.load_config(pull_only=True))
+    identities = {service.key: service.identity for service in services}
+    first_folder = str(host.places.path.absolute() / _EXPORTS_FOLDER / name)
+    folders = (first_folder if number == 1 else f"{first_folder}-{number}" for number in count(1))
+    folder = next(folder for folder in folders if identities.get(folder, entry.identity) == entry.identity)
+    answers = {"folder": folder}
+    if folder not in identities and len({user.service for user in users}) == 1:
+        answers |= _SINGLE_MAIL_SERVICE_ANSWERS.get(users[0].service, {})
+    target = require_target(_MAIL if name == _MAIL else _FILES)
+    dialogue = TargetDialogue(target=target, prompter=SettingPrompter(), flag_values=answers, asks_questions=False)
+    return plan_local_target(
+        TargetRequest(target=target, dialogue=dialogue, host=host, enrollment=enrollment, entry=entry)
+    )
+
+
+def _list_manual_steps(
+    places: AgentInstallation, candidate: Candidate, users: Sequence[FileUser], plan: LocalTargetPlan
+) -> Iterator[str]:
+    """Yield the remaining steps for a service that the catalogue does not know."""
+    remaining = [other for other in take_inventory(places).candidates if set(other.names) & set(candidate.names)]
+    for user in users:
+        if any(user in other.users for other in remaining):
+            yield f"Point {user} to fullchain.pem and privkey.pem in {plan.key}."
+    if not plan.settings.post_cmd_run:
+        yield "Set the command that reloads the service after a renewal, and the user who reads the files:"
+        yield f"    {SERVICE_COMMAND} change {plan.key} -reload-command='COMMAND' -owner=USER"

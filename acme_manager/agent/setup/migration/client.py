@@ -1,0 +1,137 @@
+"""Sends the requests of a host migration to the server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+
+import attrs
+import trio
+
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
+from acme_manager.agent.setup.new_host import open_setup_client
+from acme_manager.domain.hosts.migration import (
+    MAX_MIGRATION_TEXT_CHARACTERS,
+    MAX_MIGRATION_WAIT_SECONDS,
+    HostProposal,
+    MigrationCredentials,
+    MigrationOrderParams,
+    MigrationResultParams,
+    MigrationState,
+    MigrationStatus,
+    MigrationStatusParams,
+    OrderState,
+    ProposalParams,
+    SwitchResult,
+)
+
+DECISION_TIMEOUT_SECONDS = 3600.0
+ORDER_TIMEOUT_SECONDS = 1200.0
+_MIN_POLL_INTERVAL_SECONDS = 1.0
+_RETRY_DELAYS_SECONDS = (1, 2, 4, 8, 15)  # outlast a restart of the server
+
+
+@attrs.frozen(eq=False, repr=False)
+class MigrationClient:
+    """The requests of one migration. Each request can be repeated. Methods raise AcmeManagerError."""
+
+    host: HostEnroller
+    migration: Migration
+
+    def preview(self, enrollment_token: str) -> MigrationStatus:
+        """Return what an enrollment token is for, without using it."""
+        return self.host.send_with_api_token(partial(self._send, "", ProposalParams(code=enrollment_token)))
+
+    def propose(self, enrollment_token: str, proposal: HostProposal) -> MigrationStatus:
+        """Submit the proposal, which uses up the enrollment token."""
+        params = ProposalParams(
+            code=enrollment_token, secret=self.migration.secret, host=get_reported_host_name(), proposal=proposal
+        )
+        return self.host.send_with_api_token(partial(self._send, "", params))
+
+    def find_status(self) -> MigrationStatus | None:
+        """Return the status; None if the proposal has not reached the server, or has expired."""
+        try:
+            return trio.run(
+                self._send, "/status", MigrationStatusParams(id=self.migration.id, secret=self.migration.secret)
+            )
+        except ServerRejectedRequest as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
+
+    def wait_for_decision(self) -> MigrationStatus:
+        """Return the status once a person has decided, or after DECISION_TIMEOUT_SECONDS."""
+        return trio.run(
+            self._poll, lambda status: status.state is not MigrationState.PROPOSED, DECISION_TIMEOUT_SECONDS
+        )
+
+    def order(self, keys: Collection[str]) -> MigrationStatus:
+        """Order certificates. Return the status once all orders have ended, or after ORDER_TIMEOUT_SECONDS."""
+        return trio.run(self._order, tuple(keys))
+
+    def fetch_token(self) -> str:
+        """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""
+        params = MigrationCredentials(id=self.migration.id, secret=self.migration.secret)
+        return self.host.send_with_api_token(partial(self._send, "/token", params)).token
+
+    def report(self, certificates: Iterable[MigratedCertificate]) -> None:
+        """Report the outcomes. The server deletes the abandoned certificates that nothing else uses."""
+        results = tuple(
+            SwitchResult(
+                key=certificate.selection.key,
+                outcome=certificate.outcome,
+                detail=certificate.detail[:MAX_MIGRATION_TEXT_CHARACTERS],
+            )
+            for certificate in certificates
+            if certificate.outcome
+        )
+        if results:
+            params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)
+            trio.run(self._send, "/results", params)
+
+    async def _order(self, keys: tuple[str, ...]) -> MigrationStatus:
+        deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS
+        while True:
+            params = MigrationOrderParams(id=self.migration.id, secret=self.migration.secret, keys=keys)
+            await self._send_with_retries("/orders", params)
+            status = await self._poll(
+                lambda status: not _list_keys(status, OrderState.ORDERING), deadline - trio.current_time()
+            )
+            keys = tuple(_list_keys(status, OrderState.NOT_ORDERED).intersection(keys))  # lost in a server's restart
+            if not keys or trio.current_time() >= deadline:
+                return status
+            await trio.sleep(_MIN_POLL_INTERVAL_SECONDS)
+
+    async def _poll(self, is_done: Callable[[MigrationStatus], bool], timeout_seconds: float) -> MigrationStatus:
+        params = MigrationStatusParams(
+            id=self.migration.id, secret=self.migration.secret, wait=MAX_MIGRATION_WAIT_SECONDS
+        )
+        deadline = trio.current_time() + timeout_seconds
+        while True:
+            next_poll = trio.current_time() + _MIN_POLL_INTERVAL_SECONDS
+            status = await self._send_with_retries("/status", params)
+            if is_done(status) or trio.current_time() >= deadline:
+                return status
+            await trio.sleep_until(next_poll)
+
+    async def _send_with_retries(self, path: str, params: object) -> MigrationStatus:
+        for delay in _RETRY_DELAYS_SECONDS:
+            try:
+                return await self._send(path, params)
+            except ServerUnavailable:
+                await trio.sleep(delay)
+        return await self._send(path, params)
+
+    async def _send(self, path: str, params: object, token: str = "", folder: Path | None = None) -> MigrationStatus:
+        async with open_setup_client(self.host.url, self.host.tls, token, folder) as server_client:
+            return await server_client.send_migration_request(path, params)
+
+
+def _list_keys(status: MigrationStatus, state: OrderState) -> set[str]:
+    return {certificate.key for certificate in status.certificates if certificate.order is state}

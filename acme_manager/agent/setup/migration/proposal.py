@@ -1,0 +1,96 @@
+"""Turns a host's inventory into the proposal that a person confirms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from acme_manager.agent.setup.challenges.routes import find_http_web_server
+from acme_manager.agent.setup.inventory.host import HostInventory
+from acme_manager.agent.setup.inventory.model import Candidate, FileUser, SkipReason
+from acme_manager.agent.setup.inventory.renewals import describe_stopping_renewal
+from acme_manager.agent.setup.web_servers.detection import detect_web_servers, get_web_server_name
+from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, HostProposal, ProposedCertificate
+
+PORT_80_NOTE = (
+    "No web server listens on port 80. If a name needs HTTP-01, the agent's relay will listen there. The relay keeps "
+    "the port only if no remaining certificate of another ACME client needs the port."
+)
+_ROUTE_NOTE = "If a name needs HTTP-01, its site gets a route to the agent's relay, which listens on loopback."
+_SKIP_REASONS = {
+    SkipReason.NO_TLS: "the site has no TLS yet",
+    SkipReason.PURCHASED: "no ACME client renews the certificate, which may be purchased",
+    SkipReason.PRIVATE: "the certificate is self-signed, or from a private CA",
+    SkipReason.HOOK: "the renewal runs a hook, which would stop",
+}
+
+
+def choose_candidates(inventory: HostInventory, given_names: Sequence[Sequence[str]]) -> dict[str, Candidate]:
+    """Return the candidates to propose by key, with a candidate for each list of names that was given in advance."""
+    given_sets = [set(names) for names in given_names]
+    candidates = list(inventory.candidates)
+    for names in given_names:
+        containing = [candidate for candidate in inventory.candidates if set(names) <= set(candidate.names)]
+        if not any(candidate.file or set(candidate.names) == set(names) for candidate in containing):
+            # Without the site's own candidate, the server can't select two certificates for these names.
+            candidates = [other for other in candidates if other not in containing or set(other.names) in given_sets]
+            candidates.append(_build_given_candidate(names, inventory.candidates))
+    all_given = set[str]().union(*given_sets)
+    candidates.sort(key=lambda candidate: (all_given.isdisjoint(candidate.names), candidate.reason is not None))
+    return {str(number): candidate for number, candidate in enumerate(candidates[:MAX_PROPOSED_CERTIFICATES], 1)}
+
+
+def _build_given_candidate(names: Sequence[str], found: Sequence[Candidate]) -> Candidate:
+    """Return a candidate that replaces the certificates and serves the sites which have any of these names."""
+    related = [candidate for candidate in found if not set(names).isdisjoint(candidate.names)]
+    users = list(dict.fromkeys(user for candidate in related for user in candidate.users))
+    if not users:  # a default site may serve the names
+        server = find_http_web_server() or next(iter(detect_web_servers().values()), None)
+        if server:
+            name = get_web_server_name(server)
+            users = [FileUser(service=name, location=str(server.locate_main_file()), web_server=name)]
+    return Candidate(
+        names=names,
+        users=users,
+        key_type=next((candidate.key_type for candidate in related if candidate.key_type), ""),
+        is_trusted=any(candidate.is_trusted for candidate in related),
+        renewals=[renewal for candidate in related for renewal in candidate.renewals],
+    )
+
+
+def build_proposal(
+    candidates: Mapping[str, Candidate], inventory: HostInventory, *, uses_port_80: bool
+) -> HostProposal:
+    """Return the proposal for these candidates."""
+    notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE, *(f"Warning: {problem}" for problem in inventory.problems)]
+    if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
+        notes.append(
+            f"Only {MAX_PROPOSED_CERTIFICATES} of {len(inventory.candidates)} certificates fit into one proposal. "
+            "Migrate the others with a second install command."
+        )
+    certificates = tuple(
+        ProposedCertificate(
+            key=key,
+            names=tuple(candidate.names),
+            key_type=candidate.key_type,
+            used_by=tuple(map(str, candidate.users)),
+            old_client=", ".join(sorted({renewal.client for renewal in candidate.renewals})),
+            replaces_trusted=candidate.is_trusted,
+            unselected_reason=_SKIP_REASONS[candidate.reason] if candidate.reason else "",
+            stops=tuple(line.strip() for renewal in candidate.renewals for line in describe_stopping_renewal(renewal)),
+        )
+        for key, candidate in candidates.items()
+    )
+    return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))
+
+
+def describe_proposal(proposal: HostProposal) -> Iterator[str]:
+    """Yield the proposal's lines for the host's terminal."""
+    for certificate in proposal.certificates:
+        yield f"  {', '.join(certificate.names)}"
+        yield f"    Used by: {', '.join(certificate.used_by) or 'no service that was found'}"
+        if certificate.unselected_reason:
+            yield f"    Not selected by default: {certificate.unselected_reason}"
+        yield from (f"    {line}" for line in certificate.stops)
+    yield f"Searched for users of the current files: {', '.join(proposal.searched)}."
+    yield from proposal.notes
+    yield "The new private keys will be stored on the server."

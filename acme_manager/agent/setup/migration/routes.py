@@ -1,0 +1,147 @@
+"""Gives the certificates of a migration their challenge routes and the relay, and removes what they no longer need."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import product
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.setup.challenges.relay_service import (
+    RelaySocket,
+    disable_relay,
+    enable_relay,
+    explain_unavailable_relay,
+)
+from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
+from acme_manager.agent.setup.challenges.routes import (
+    find_http_web_server,
+    format_manual_route,
+    list_routed_names,
+    plan_routes,
+)
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.renewals import list_port_80_certificates
+from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations
+from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
+from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
+from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.common.errors import Conflict
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.domain.certificates.client_validation import TrustStore
+
+
+@attrs.frozen(eq=False, repr=False)
+class MigrationRoutes:
+    """The routes of one migration. Methods can be repeated, and raise AcmeManagerError and OSError."""
+
+    host: HostEnroller
+    migration: Migration
+
+    def add(self, certificates: Sequence[MigratedCertificate], interruption: Interruption) -> Sequence[str]:
+        """Route the names with one reload, and return warnings. Certificates with an unrouted name fail."""
+        places = self.host.places
+        server = find_http_web_server()
+        socket = RelaySocket.LOOPBACK if server else RelaySocket.PUBLIC
+        obstacle = explain_unavailable_relay(places, socket)
+        if obstacle:
+            self._ask_for_forwarding(certificates, server, obstacle)
+            return []
+        if not (server or self.migration.may_use_port_80):
+            raise Conflict("no web server listens on port 80 any more: start the web server")
+        for certificate in certificates:
+            certificate.route_server = get_web_server_name(server)
+            certificate.uses_port_80 = server is None
+        self.migration.save(places)
+        enable_relay(places, socket, self.host.url, self.host.tls)
+        names = {name for certificate in certificates for name in certificate.route_names}
+        change = None
+        if server:
+            change = plan_routes(server, add=names, webroots=self._list_shared_webroots(server, names))
+            _apply_change(server, change, interruption)  # even without edits: a killed run may lack its reload
+        failures = find_unrouted_names(names, change)
+        for certificate in certificates:
+            unrouted = sorted(certificate.route_names.intersection(failures))
+            if unrouted and server and change and unrouted[0] in change.left_out:
+                certificate.fail(f"{change.left_out[unrouted[0]]}.\n{format_manual_route(server, unrouted)}")
+            elif unrouted:
+                certificate.fail(failures[unrouted[0]])
+        return change.warnings if change else []
+
+    def remove_abandoned(self, interruption: Interruption) -> None:
+        """Remove the routes of abandoned certificates with one reload, and the relay with the last route."""
+        active = self._list_active_certificates()
+        needed_names = {name for certificate in active for name in certificate.selection.names}
+        abandoned = [certificate for certificate in self.migration.certificates.values() if certificate.is_abandoned]
+        names = {name for certificate in abandoned for name in certificate.route_names} - needed_names
+        server_names = sorted({certificate.route_server for certificate in abandoned if certificate.route_server})
+        servers = [WEB_SERVERS[name] for name in server_names if WEB_SERVERS[name].is_installed]
+        for server in servers:
+            if names & list_routed_names(server):
+                _apply_change(server, plan_routes(server, remove=names), interruption)
+        has_routes = any(certificate.route_server for certificate in active) or any(map(list_routed_names, servers))
+        if server_names and not has_routes:
+            disable_relay(self.host.places, RelaySocket.LOOPBACK)
+
+    def release_port_80(self) -> str:
+        """Close port 80 if another client needs it, or no migration does. Return why renewals will fail, if so."""
+        if not any(certificate.uses_port_80 for certificate in self.migration.certificates.values()):
+            return ""
+        is_needed = any(certificate.uses_port_80 for certificate in self._list_active_certificates())
+        competing = list_port_80_certificates(self.host.places) if is_needed else ()
+        if competing or not is_needed:
+            disable_relay(self.host.places, RelaySocket.PUBLIC)
+        if not competing:
+            return ""
+        return (
+            f"The certificate can't be renewed yet, because port 80 stays free for {', '.join(map(str, competing))}. "
+            "Migrate or stop those renewals."
+        )
+
+    def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
+        migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}
+        certificates = (item for migration in migrations.values() for item in migration.certificates.values())
+        return [certificate for certificate in certificates if not certificate.is_abandoned]
+
+    def _list_shared_webroots(self, server: WebServerDriver, names: set[str]) -> set[tuple[str, Path]]:
+        """Return the folders in which other clients validate these names. Raises Conflict if a client would fail."""
+        webroots = set[tuple[str, Path]]()
+        for key, candidate in self.migration.candidates.items():
+            shared_names = names.intersection(candidate.names)
+            renewals = [renewal for renewal in candidate.renewals if renewal.is_renewed and shared_names]
+            webroots.update(
+                product(shared_names, (Path(folder) for renewal in renewals for folder in renewal.webroots))
+            )
+            if renewals and key not in self.migration.certificates and server is WEB_SERVERS["haproxy"]:
+                raise Conflict(
+                    f"HAProxy can send the challenges of {min(shared_names)} to only one ACME client, and "
+                    f"{renewals[0]} has that name too: select both certificates in a new migration"
+                )
+        return webroots
+
+    def _ask_for_forwarding(
+        self, certificates: Sequence[MigratedCertificate], server: WebServerDriver | None, obstacle: str
+    ) -> None:
+        """Hold the certificates back once. On the next run, their orders show whether the forwarding works."""
+        for certificate in certificates:
+            if certificate.has_route_instructions:
+                continue
+            certificate.has_route_instructions = True
+            instructions = f"Forward {ACME_CHALLENGE_PATH} from port 80 to {self.host.url}, or use DNS-01."
+            if server:
+                instructions = format_manual_route(server, certificate.route_names, self.host.url)
+            certificate.fail(f"{obstacle}.\n{instructions}")
+
+
+def _apply_change(server: WebServerDriver, change: WebServerConfigChange, interruption: Interruption) -> None:
+    if change.edits or change.outcomes:  # otherwise, the configuration can't be edited
+        WebServerTransaction(
+            server=server,
+            change=change,
+            trust=TrustStore(read_trusted_roots(None)),
+            interruption=interruption,
+            stays_stopped=not server.is_running,
+        ).run()

@@ -1,0 +1,109 @@
+"""The part of `setup -undo` that only a migration needs: removing its routes, and reporting to the server."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
+from acme_manager.agent.setup.migration.client import MigrationClient
+from acme_manager.agent.setup.migration.routes import MigrationRoutes
+from acme_manager.agent.setup.migration.state import Migration, load_migrations
+from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome
+
+
+def describe_migration_undo(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Iterator[str]:
+    """Yield what an undo does besides reverting files, and what the user has to do."""
+    certificates = [
+        certificate
+        for migration in _list_migrations(places, setups)
+        for certificate in migration.certificates.values()
+        if not certificate.is_abandoned
+    ]
+    if any(certificate.route_server or certificate.uses_port_80 for certificate in certificates):
+        yield "The challenge routes are removed, and the relay is stopped unless other certificates need it."
+    if certificates:
+        yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
+    for certificate in certificates:
+        for user in certificate.candidate.users:
+            if user.target and certificate.is_in_use:
+                old_file = certificate.candidate.file or "its previous certificate"
+                yield f"Warning: if you have pointed {user} to the agent's files, point it back to {old_file}."
+
+
+def undo_migrations(
+    places: AgentInstallation,
+    reverted: Sequence[UndoableHostSetup],
+    remaining: Sequence[UndoableHostSetup],
+    config: AgentConfig | None,
+    interruption: Interruption,
+) -> Sequence[str]:
+    """Release the certificates of the reverted setups' migrations, and return what remains on the server.
+
+    `config` is the agent's configuration after the undo, or None if it is invalid. Raises AcmeManagerError and OSError.
+    """
+    lines = list[str]()
+    for migration in _list_migrations(places, reverted):
+        identities = {certificate.identity for certificate in migration.certificates.values()}
+        if config:
+            identities &= set(config.certificates_by_identity)
+        is_complete = all(setup.metadata.migration != migration.id for setup in remaining)
+        lines += _undo_migration(places, migration, identities, interruption, is_complete=is_complete)
+    return lines
+
+
+def _list_migrations(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Sequence[Migration]:
+    migration_ids = {setup.metadata.migration for setup in setups}
+    return [migration for migration in load_migrations(places).values() if migration.id in migration_ids]
+
+
+def _undo_migration(
+    places: AgentInstallation,
+    migration: Migration,
+    remaining_identities: Collection[str],
+    interruption: Interruption,
+    *,
+    is_complete: bool,
+) -> Sequence[str]:
+    """Undo one migration. Unless the undo `is_complete`, an earlier run of the migration stays in place."""
+    undone = [
+        certificate
+        for certificate in migration.certificates.values()
+        if not certificate.is_abandoned and (is_complete or certificate.identity not in remaining_identities)
+    ]
+    for certificate in undone:
+        certificate.outcome = SwitchOutcome.UNDONE
+        certificate.detail = ""
+        certificate.is_in_use = False
+    host = migration.create_enroller(places)
+    routes = MigrationRoutes(host, migration)
+    routes.remove_abandoned(interruption)
+    routes.release_port_80()
+    released = [certificate for certificate in undone if certificate.identity not in remaining_identities]
+    lines = []
+    try:
+        MigrationClient(host, migration).report(released)
+    except AcmeManagerError as error:
+        lines.append(f"\nThe undo could not be reported to the server: {error}")
+        released = []
+    remaining = [
+        certificate.name
+        for certificate in undone
+        if certificate.selection.order is OrderState.ISSUED
+        and (certificate.selection.reused or certificate not in released)
+    ]
+    if remaining:
+        lines.append(
+            f"\nThe server keeps the certificates for {', '.join(remaining)}. Delete those that you don't need."
+        )
+    if released:
+        lines.append(
+            "\nThe server keeps a certificate of this migration only if something else uses it. Nothing was revoked."
+        )
+    if is_complete:
+        migration.get_file(places).unlink()
+    else:
+        migration.save(places)
+    return lines

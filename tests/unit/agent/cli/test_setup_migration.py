@@ -1,0 +1,269 @@
+"""The sequence of a host migration, with failures and interruptions. tests/integration/migration has real programs."""
+
+from __future__ import annotations
+
+import copy
+import shutil
+import signal
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
+from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.migration.state import lock_migrations
+from acme_manager.agent.setup.targets import local_questions
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
+from tests.unit.agent.certbot_files import write
+from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost
+
+NAMES = ("a.test", "b.test", "new.test")
+EVENTS = [
+    *("POST ", "POST ", "POST /status"),
+    *("reload", "POST /orders", "POST /status"),
+    *("POST /token", "agent", "reload", "agent", "start", "POST /results"),
+]
+
+
+@pytest.fixture
+def empty_host(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(local_questions.HookCommand, "explain_why_unrunnable", lambda _: "")
+    return MigratingHost(tmp_path / "root", monkeypatch, capsys)
+
+
+@pytest.fixture
+def host(empty_host):
+    """A host with two sites of certbot, one of them with a dead name, and a site without TLS."""
+    empty_host.add_site("a.test", DEAD_NAME, file=empty_host.add_lineage("a.test", DEAD_NAME))
+    empty_host.add_site("b.test", file=empty_host.add_lineage("b.test"))
+    empty_host.add_site("new.test")
+    return empty_host
+
+
+def configure_postfix(host, file):
+    write(host.root, {"etc/postfix/main.cf": f"smtpd_tls_cert_file = {file}\n"})
+
+
+def expect_undo(host, files):
+    assert host.setup("-undo", "-yes") == 0, host.output
+    assert host.read_files() == files
+    assert not list(host.places.undo_records.rglob("*.json"))
+
+
+def test_all_certificates_share_each_reload_and_one_undo(host):
+    files = host.read_files()
+    assert host.migrate() == 0, host.output
+    assert host.events == EVENTS
+    host.expect_migrated(*NAMES)
+    assert f"{DEAD_NAME}: dropped" in host.output
+    assert "new.test: served by nginx on port 443" in host.output
+    assert [file.stat().st_mode & 0o077 for file in host.places.migrations.iterdir()] == [0]
+    assert (host.migrate(), host.server.ordered) == (0, list(NAMES))
+    expect_undo(host, files)
+    assert set(host.server.results.values()) == {"undone"}
+
+
+@pytest.mark.parametrize("step", ["route", "route check", "order", "approval", "installation", "switch"])
+def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, step):
+    files = host.read_files()
+    host.rejected_text = {"route": "= b.test", "switch": "le/b.test"}.get(step, "")
+    host.unrouted = {"b.test": "status 403"} if step == "route check" else {}
+    host.uninstallable = "b.test" if step == "installation" else ""
+    if step in {"order", "approval"}:
+        host.server.order_states["b.test"] = OrderState.FAILED if step == "order" else OrderState.AWAITING_APPROVAL
+    assert host.migrate() == 3, host.output
+    assert "b.test: not migrated, and stays with certbot" in host.output
+    host.expect_migrated("a.test", "new.test")
+
+    host.rejected_text = ""
+    host.unrouted = {}
+    host.uninstallable = ""
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+    assert host.server.ordered.count("a.test") == 1
+    expect_undo(host, files)
+
+
+def test_host_is_not_enrolled_if_every_certificate_fails(host):
+    host.rejected_text = "/le/"
+    assert host.migrate() == 3
+    host.expect_migrated()
+    assert not host.places.token.exists()
+
+
+def test_nothing_is_ordered_unless_all_sites_of_a_certificate_can_be_switched(empty_host):
+    host = empty_host
+    file = host.add_lineage("a.test", "b.test")
+    host.add_site("a.test", file=file)
+    site = f"server {{ listen 443 ssl; server_name b.test; ssl_certificate {file}; }}"
+    write(host.root, {"etc/nginx/generated": f"# Ansible managed: do not edit\n{site}\n"})
+    host.sites.write_text(f"{host.sites.read_text()}include generated;\n")
+    files = host.read_files()
+    assert (host.migrate(), host.server.ordered, host.read_files()) == (3, [], files)
+    assert "another program generates" in host.output
+
+
+def test_order_that_a_restart_of_the_server_has_lost_is_repeated(host):
+    host.server.order_states["b.test"] = OrderState.NOT_ORDERED
+    assert (host.migrate(), host.server.ordered) == (0, [*NAMES, "b.test"])
+
+
+def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_path):
+    files = host.read_files()
+    snapshots = []
+
+    def take_snapshot():
+        snapshots.append((shutil.copytree(host.root, tmp_path / str(len(snapshots))), copy.deepcopy(host.server)))
+
+    host.on_event = take_snapshot
+    assert host.migrate() == 0
+    host.on_event = lambda: None
+    for folder, server in snapshots:
+        host.restore(folder)
+        host.server = copy.deepcopy(server)
+        if host.read_files() != files:
+            expect_undo(host, files)
+            host.restore(folder)
+        host.server = server
+        assert host.migrate() == 0, host.output
+        host.expect_migrated(*NAMES)
+        expect_undo(host, files)
+
+
+@pytest.mark.parametrize("event_count", [3, 4, 6, 8, 9])
+def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count):
+    host.on_event = lambda: len(host.events) == event_count and signal.raise_signal(signal.SIGINT)
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # a test run in the background ignores it
+    try:
+        assert host.migrate() in {1, 130}
+    finally:
+        signal.signal(signal.SIGINT, handler)
+    assert "setup -retry" in host.output
+    assert ("/le/" in host.sites.read_text(), host.list_stopped_renewals()) == (False, set())
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+
+
+@pytest.mark.parametrize(("decision", "retry_code"), [(MigrationState.PROPOSED, 0), (MigrationState.DECLINED, 1)])
+def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
+    files = host.read_files()
+    host.server.decision = decision
+    assert (host.migrate(), host.read_files()) == (1, files)
+    host.server.decision = MigrationState.CONFIRMED
+    assert host.setup("-retry") == retry_code, host.output
+
+
+def test_dry_run_shows_the_edits_and_submits_nothing(host):
+    files = host.read_files()
+    assert (host.migrate("-dry-run"), host.read_files(), host.events) == (0, files, ["POST "])
+    assert host.output.count("+  ssl_certificate ") == 2
+    assert not host.places.config.parent.exists()
+
+
+def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
+    host.server.status = replace(host.server.status, given_names=(("b.test",),))
+    assert (host.migrate(), "add -yes" in host.output) == (1, True)
+    host.add_site("shop.test", "alias.test")
+    host.server.status = replace(host.server.status, given_names=(("new.test",), ("shop.test",)))
+    assert host.migrate() == 0, host.output
+    host.expect_migrated("new.test", "shop.test")
+
+
+def test_host_without_the_relay_gets_the_lines_before_any_order(host):
+    host.relay_obstacle = "the relay needs systemd"
+    assert (host.migrate(), host.server.ordered) == (3, [])
+    assert "proxy_pass" in host.output
+    assert (host.setup("-retry"), host.list_sockets()) == (0, [])
+
+
+def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(host):
+    configure_postfix(host, host.root / "etc/letsencrypt/live/b.test/fullchain.pem")
+    assert host.migrate() == 3
+    assert "postconf -e" in host.output
+    assert (host.server.results["b.test"], host.list_stopped_renewals()) == ("manual_step", {"a.test"})
+
+    host.unrouted = {"b.test": "status 403"}
+    assert (host.setup("-retry"), host.server.results["b.test"]) == (3, "manual_step"), "nginx needs the certificate"
+    host.unrouted = {}
+    configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+    (export,) = host.places.load_config(pull_only=True).certificates_by_identity["le/b.test"].exports
+    assert export.post_cmd_run == "postfix reload"
+
+
+def test_other_service_needs_the_new_files_and_a_reload_command(host):
+    write(host.root, {"etc/app/app.conf": f"cert = {host.root}/etc/letsencrypt/live/b.test/fullchain.pem\n"})
+    assert (host.migrate(), "Point app" in host.output) == (3, True)
+    write(host.root, {"etc/app/app.conf": ""})
+    assert (host.setup("-retry"), "Point app" in host.output, "-reload-command" in host.output) == (3, False, True)
+    folder = f"{host.root}/etc/ssl/acme-manager/app"
+    editor = ConfigEditor.load(host.places)
+    editor.update((*editor.locate_entry("le/b.test"), "exports", 0), {}, {"post_cmd_run": "systemctl reload app"})
+    host.places.config.write_text(editor.text)
+    assert folder in editor.text
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+
+
+@pytest.mark.parametrize("has_other_certificate", [False, True])
+def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_other_certificate):
+    host = empty_host
+    host.http_server = None
+    configure_postfix(host, host.add_lineage("mail.test", authenticator="standalone"))
+    if has_other_certificate:
+        host.add_lineage("other.test", authenticator="standalone")
+    assert (host.migrate(), host.list_sockets()) == (3, [])
+    configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
+    assert (host.setup("-retry"), host.list_sockets()) == ((3, []) if has_other_certificate else (0, ["PUBLIC"]))
+    assert ("port 80 stays free for certbot's certificate other.test" in host.output) == has_other_certificate
+    assert (host.setup("-undo", "-yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
+    assert "point it back" in host.output
+
+
+def test_undo_refuses_expired_files(host):
+    assert host.migrate() == 0
+    host.add_lineage("b.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
+    files = host.read_files()
+    assert (host.setup("-undo", "-yes"), host.read_files()) == (1, files)
+    assert "expired" in host.output
+
+
+def test_undo_without_the_server_names_the_remaining_certificates(host):
+    def refuse_requests():
+        if host.events[-1].startswith("POST"):
+            raise ServerUnavailable("no answer")
+
+    files = host.read_files()
+    assert host.migrate() == 0
+    host.on_event = refuse_requests
+    expect_undo(host, files)
+    assert "The server keeps the certificates for a.test, b.test, new.test" in host.output
+
+
+def test_one_certificate_can_be_given_back(host):
+    assert host.migrate() == 0
+    assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
+    text = host.sites.read_text()
+    assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
+
+
+def test_second_command_and_flags_of_other_setups_are_refused(host):
+    assert host.migrate("-target=mail") == host.setup("-migrate", "-undo") == 2
+    with lock_migrations(host.places):
+        assert (host.migrate(), "another command is migrating" in host.output) == (1, True)
+        assert (host.setup("-undo"), "another command is migrating" in host.output) == (1, True)
+
+
+def test_install_command_of_a_staging_certificate_leaves_a_trusted_mail_certificate(empty_host, monkeypatch):
+    host = empty_host
+    configure_postfix(host, host.add_lineage("mail.test"))
+    enrollment = HostEnrollment("web", ["mail.test"], {"issuer": "le", "domain": "mail.test"}, "", staging=True)
+    monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
+    assert host.setup("-server=https://acme.test", "-target=mail", f"-folder={host.root}/mail", "-yes") == 1
+    assert ("staging CA" in host.output, host.places.config.exists()) == (True, False)
