@@ -8,6 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
+import trustme
+from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.agent.setup.transaction import addresses, comparison
@@ -16,6 +18,7 @@ from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers import change, nginx
 from acme_manager.agent.setup.web_servers.key_types import SiteCertificate
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
 from tests.integration.agent.web_server import NAME, WebServer
 from tests.support.program import Program
@@ -32,6 +35,7 @@ class Host:
         self.server = WebServer("nginx", folder, monkeypatch)
         self.program = None
         self.signals = []
+        self.trust = TrustStore(())
         self.old = write_certificate(folder / "old.pem", "RSA", [NAME])
         self.new = write_certificate(folder / "agent/new.pem", "ECDSA", [NAME])
         monkeypatch.setattr(change.WebServerDriver, "test_and_reload", lambda *_: self.reload())
@@ -66,7 +70,7 @@ class Host:
             return WebServerTransaction(
                 server=nginx.WEB_SERVER,
                 change=replace(plan, edits=edits),
-                trust=TrustStore(()),
+                trust=self.trust,
                 interruption=interruption,
                 new_files=[new.file],
             ).run()
@@ -135,6 +139,18 @@ def test_second_key_type_that_the_plan_did_not_predict_is_reported(host, monkeyp
     host.start("return 200;")
     result = host.install("return 200;", f"return 200; ssl_certificate {old}; ssl_certificate_key {old};")
     assert [text for text in result.differences if NAME in text and "another certificate than planned" in text]
+
+
+def test_staging_certificate_is_refused_before_any_client_gets_it(host):
+    production = trustme.CA()
+    for root, file in ((production, "old.pem"), (trustme.CA(), "agent/new.pem")):
+        root.create_child_ca().issue_cert(NAME).private_key_and_cert_chain_pem.write_to_path(host.server.folder / file)
+    host.trust = TrustStore([x509.load_pem_x509_certificate(production.cert_pem.bytes())])
+    text = host.start("")
+    program = host.program
+    with pytest.raises(Conflict, match="loses its trusted certificate"):
+        host.install()
+    assert (host.server.config.read_text(), host.program) == (text, program)
 
 
 def test_other_difference_is_reported(host):
