@@ -7,6 +7,7 @@ import re
 import attrs
 import pytest
 
+from acme_manager.agent.setup.web_servers.change import merge_edits
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, format_outcome_notes
 from tests.integration.agent.web_server import KINDS, WebServer
 from tests.support.self_signed import write_certificate
@@ -107,3 +108,25 @@ async def test_wildcard_replaces_exact_certificates_on_request(kind, tmp_path, m
     async with server.running():
         served = {name: labels.get(server.fetch_certificate(name)) for name in (PAY, APEX, WWW, OTHER)}
     assert served == {PAY: "wildcard", APEX: "wildcard", WWW: "wildcard", OTHER: "other"}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_plans_for_several_certificates_build_on_each_other(kind, tmp_path, monkeypatch):
+    server = WebServer(kind, tmp_path, monkeypatch)
+    sites = [([WWW, OTHER], [tmp_path / "www.pem"]), ([PAY], [tmp_path / "pay.pem"])]
+    for names, (file,) in sites:
+        write_certificate(file, "ECDSA", names)
+    server.configure_sites(sites)
+    planned = []
+    edits = []
+    for name in (WWW, PAY):
+        new = server.describe(tmp_path / f"agent/{name}.pem", "ECDSA", [name])
+        planned.append(attrs.evolve(new, earlier=list(planned), dropped_names=[OTHER]))
+        edits += server.module.WEB_SERVER.plan_change(planned[-1], edits).edits
+    (edit,) = merge_edits(edits)
+    assert edit.before == server.config.read_text()
+    assert not [file for _, (file,) in sites if str(file) in edit.after]
+    server.config.write_text(edit.after)
+    expected = [write_certificate(new.file, "ECDSA", new.names) for new in planned]
+    async with server.running():
+        assert [server.fetch_certificate(name) for name in (WWW, PAY)] == expected

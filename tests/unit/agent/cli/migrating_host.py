@@ -31,7 +31,7 @@ from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, OrderState, SelectedCertificate
 from tests.support.tls import authority
 from tests.unit.agent.certbot_files import write
-from tests.unit.agent.cli.test_setup_host import CODE, FakeComparison
+from tests.unit.agent.cli.fake_comparison import FakeComparison
 from tests.unit.agent.setup.nginx_site import use_nginx_site
 
 DEAD_NAME = "dead.test"
@@ -198,7 +198,7 @@ class MigratingHost:
         def get_marker(socket):
             return self.root / f"etc/{socket.name}.socket"
 
-        monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
+        monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
         monkeypatch.setattr(ServerClient, "send_migration_request", send)
         monkeypatch.setattr(client, "_MIN_POLL_INTERVAL_SECONDS", 0)
         monkeypatch.setattr(client, "DECISION_TIMEOUT_SECONDS", 0)

@@ -35,28 +35,11 @@ from acme_manager.common.config import dotenv
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.support.self_signed import write_certificate
+from tests.unit.agent.cli.fake_comparison import FakeComparison
 from tests.unit.agent.setup.nginx_site import use_nginx_site
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
-
-
-class FakeComparison:
-    """Confirms a plan without connections. tests/integration/agent/test_install_transaction.py has a web server."""
-
-    losses = ()
-
-    def __init__(self, outcomes, *_, new_files, **_options):
-        self.confirmed = {outcome for outcome in outcomes if any(map(outcome.gets_file, new_files))}
-
-    async def record_baseline(self):
-        pass
-
-    async def compare(self):
-        return ComparisonResult(losses=self.losses, confirmed=self.confirmed)
-
-    async def find_unrestored_sites(self):
-        return []
 
 
 @pytest.fixture(name="setup")
