@@ -130,7 +130,7 @@ async def test_report_is_sent_on_change_and_hourly(monkeypatch: pytest.MonkeyPat
     for now, offered, sent in ((0, report, 1), (60, later, 1), (120, failed, 2), (3719, failed, 2), (3720, failed, 3)):
         await reporter.send_report_if_due(server, offered, now)
         assert len(server.taken) == sent
-    assert server.taken[0] == told.host_report_to_json(report)
+    assert server.taken[0] == told.host_report_to_json(report) | {"machine_id": "0123456789abcdef"}
 
 
 @pytest.mark.parametrize(
