@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import re
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 
 import httpx
 import trio
 
+from acme_manager.agent.relay.publishing import write_relay_settings
+from acme_manager.agent.relay.settings import RelaySettings
+from acme_manager.agent.relay.upstream import ChallengeFetcher
+from acme_manager.common.net.http01 import PROBE_TOKEN
 from acme_manager.domain.access.token import decode_bearer_token
 from tests.integration.cluster.api_requests import STAMP, certificate_request, path_of, tokens_shown_by
 from tests.integration.site import case, eventually, names
@@ -60,6 +65,10 @@ async def http_01_is_answered_by_whichever_the_ca_asks(cluster: Cluster) -> None
             assert created.status_code == 201, created.text
             assert names(created.json()) == {domain}
             assert asked_for_challenge(node)  # Pebble asks three times
+            settings_file = node.program.folder / "relay.json"
+            write_relay_settings(settings_file, RelaySettings(agent_config="", urls=(node.url,)))
+            async with aclosing(ChallengeFetcher(settings_file, {})) as relay:
+                assert (await relay.fetch(PROBE_TOKEN)).status == 404
 
 
 async def one_that_starts_without_storage_has_its_state_from_the_others(cluster: Cluster) -> None:

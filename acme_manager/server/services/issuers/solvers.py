@@ -24,6 +24,7 @@ from acme_manager.common.config.http_stores import (
     WebrootConfig,
 )
 from acme_manager.common.errors import ChallengeFailed, ChallengeNotFound, InvalidRequest, Unavailable
+from acme_manager.common.net.http01 import PROBE_TOKEN
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import SharedMap
@@ -230,6 +231,8 @@ class BuiltinHttpSolver(_SharedMapSolver):
 
     async def get_key_authorization(self, token: str) -> str:
         """Return the key authorization for a token. Raises ChallengeNotFound."""
+        if token == PROBE_TOKEN:  # a follower would wait in vain, for half of the probe's timeout
+            raise ChallengeNotFound(token)
         response = await self._get_response(_HTTP_PREFIX + token)
         if response is None:
             raise ChallengeNotFound(token)
