@@ -60,6 +60,8 @@ DRY_RUNS = {
     "host prune": ("", [HOST], harness.given_offline_host),
     "host lock-out": (HOST, ["{host_token}", CERTIFICATE_ID], None),
     "discovery delete": ("{discovered}", [DOMAIN], harness.given_discovered_certificate),
+    "host confirm": ("{migration}", [DOMAIN], harness.given_proposal),
+    "host decline": ("{migration}", ["{migration}"], harness.given_proposal),
     "endpoint remove": ("{endpoint}", [f"{DOMAIN}:8443"], harness.given_endpoint),
     "issuer update": ("stored --max-days 30", ["-> 30"], harness.given_stored_issuer),
     "issuer delete": ("stored", ["stored"], harness.given_stored_issuer),

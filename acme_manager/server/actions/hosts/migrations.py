@@ -12,7 +12,7 @@ from acme_manager.common.errors import Conflict, InvalidRequest, MissingScope, N
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, hash_secret, secret_matches_hash
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.hosts.migration import HostProposal, MigrationState, SwitchResult
 from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.server.actions.access.permissions import Viewer
@@ -91,6 +91,8 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     _require_right_to_order(viewer, owner)
     await services.access.freshness.confirm_team(owner, strict=True)
     check_new_owner(owner)
+    if owner == SERVER_OWNER:
+        raise InvalidRequest(f"the keys of '{owner}' never leave this server: choose another owner", "owner")
     request.owner = owner
     request.set_audit_subject(build_new_host_subject(owner))
     given_names = parse_given_names(params.names)
@@ -197,9 +199,12 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
     caller = services.migrations.rights.get_caller(migration)
 
     async def choose_challenge(selection: Selection) -> Selection:
-        if selection.reused_uid:  # keeps being validated as before
-            return selection
-        params, _ = await complete_request(Viewer.from_token(caller), caller, migration.build_request(selection))
+        params = migration.build_request(selection)
+        reused = services.migrations.rights.find_certificate(migration, selection)
+        if reused is None:
+            params, _ = await complete_request(Viewer.from_token(caller), caller, params)
+        else:  # its renewals need a route too
+            params = attrs.evolve(params, dns_challenge=reused.dns_challenge, http_challenge=reused.http_challenge)
         route_names = await services.migrations.planner.list_route_names(caller, params)
         return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
 

@@ -26,12 +26,14 @@ from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryR
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificate
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.access.users.store import User, UserRole
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
 from acme_manager.server.services.hosts.status.evaluator import build_host_alert_key
+from acme_manager.server.services.migrations.record import Migration
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
@@ -105,6 +107,7 @@ class OwnerData:
         return make_certificate(self.domain("issued"), self.domain("issued"), by=self.prefix + "stranger")
 
 
+MIGRATION_ID = "1" * 32
 ALICE, BOB = OwnerData("alice", "mine"), OwnerData("zqbob", "zq")
 
 
@@ -135,6 +138,7 @@ async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)
+        await api.services.migrations.store.save(_migration(planted[-1]))
         selected = OperationParams(owners=(planted[-1].owner,))
         await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
@@ -237,6 +241,20 @@ def _certificate(things: OwnerData) -> Certificate:
         fingerprint=mark("print"),
         encryption=mark("encryption"),
         age=85,
+    )
+
+
+def _migration(things: OwnerData) -> Migration:
+    text = things.mark("proposal")
+    proposed = ProposedCertificate(key="site", names=(things.domain("site"),), used_by=(text,), stops=(text,))
+    proposal = HostProposal(certificates=(proposed,), searched=(text,), notes=(text,))
+    return Migration(
+        id=MIGRATION_ID,
+        owner=things.owner,
+        issuer="test",
+        host=things.domain("host"),
+        proposal=proposal,
+        expires_at=NOW + timedelta(days=1),
     )
 
 

@@ -13,6 +13,7 @@ import attrs
 
 from tests.fakes.pki_engine import ROOT_FINGERPRINT
 from tests.unit.server.api.harness import Api
+from tests.unit.server.web.marked_data import MIGRATION_ID
 
 
 class Role(Enum):
@@ -71,6 +72,8 @@ GETS: Mapping[str, Get] = {
     "ui_hosts.show_host_page": Get(who=Role.PUBLIC, query={"owner": "{owner}", "host": "{host}"}, about_one=True),
     "ui_hosts.show_add_host_page": Get(who=Role.ADMIN),
     "ui_hosts.show_install_commands_page": Get(who=Role.ADMIN),
+    "ui_migrations.show_migration_form": Get(who=Role.ADMIN),
+    "ui_migrations.show_migration_page": Get(who=Role.ADMIN, query={"id": MIGRATION_ID}),
     "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
     "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_imported_certificates.show_import_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
@@ -249,6 +252,11 @@ POSTS: Mapping[str, Post] = {
     "ui_hosts.submit_redeploy_certificates": Post(who=Role.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_hosts.submit_generate_install_command": Post(who=Role.ADMIN, fields={"certificate": "{owner}/test/{domain}"}),
     "ui_hosts.submit_cancel_install_command": Post(who=Role.ADMIN, fields={"id": "0" * 32}),
+    "ui_migrations.submit_create_migration": Post(
+        who=Role.ADMIN, fields={"owner": "{owner}", "issuer": "test", "names": "{domain}"}
+    ),
+    "ui_migrations.submit_confirm_migration": Post(who=Role.ADMIN, fields={"id": MIGRATION_ID, "keys": "{name}"}),
+    "ui_migrations.submit_decline_migration": Post(who=Role.ADMIN, fields={"id": "0" * 32}),
     "ui_hosts.submit_remove_host": Post(who=Role.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
     "ui_emergencies.submit_lock_out_host": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.submit_replace_key": Post(who=Role.SCOPED, fields=_PLAIN | {"reason": "keyCompromise"}),

@@ -12,7 +12,7 @@ import trio.testing
 
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
 from acme_manager.domain.cluster import formats
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -153,6 +153,22 @@ async def test_existing_key_is_shared_only_as_shown():
         await host.send("token", 409)
         await host.report("not_migrated", BLOG, UNFORWARDED)
         assert len(list_domains(api)) == 3
+
+
+@pytest.mark.parametrize(("dns_challenge", "route_names"), [("", [UNFORWARDED]), ("rfc2136", [])])
+async def test_reused_certificate_gets_the_route_that_its_renewals_need(dns_challenge, route_names):
+    async with open_api(lookup=make_lookup()) as api:
+        params = certificate_params(domain=UNFORWARDED, dns_challenge=dns_challenge)
+        await api.harness.certificates.request(ALICE, params)
+        (selected,) = (await (await start_confirmed(api, UNFORWARDED)).send("status"))["certificates"]
+        assert (selected["reused"], selected["route_names"]) == (True, route_names)
+
+
+async def test_command_needs_an_ordinary_owner_a_clear_issuer_and_valid_names():
+    async with open_api() as api:
+        for fields in ({"owner": SERVER_OWNER}, {"issuer": ""}, {"issuer": "typo"}, {"names": [""]}, {"name": SHOP}):
+            body = {"owner": "alice", "issuer": "test", **fields}
+            assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 400, fields
 
 
 @pytest.mark.parametrize("error", [DomainValidationFailed, IssuerRateLimited, IssuerUnavailable])

@@ -14,6 +14,7 @@ from acme_manager.common.build import AgentPackageRepository, is_older_version
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.api.hosts.migrating_host import MigratingHost
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 
@@ -22,7 +23,8 @@ PACKAGE = f"acme-manager-client_{OFFERED}_amd64.deb"
 AGENT_STUB = r"""
 case $* in
     -help) echo '  setup  Set up this host' ;;
-    'setup -help') printf '  -target string\n\tWhat will use the certificate: web-server, files.\n' ;;
+    'setup -help') printf '  -target string\n\tWhat will use the certificate: web-server, files.\n'
+        ! grep -q 1.10 "${0%/*}/installed" || echo '  -migrate' ;;
     *) echo "$*" ;;
 esac"""
 
@@ -34,7 +36,11 @@ async def create_install_path(api):
     return f"/install/{(await response.get_json())['enrollment_token']}"
 
 
-async def run_upgrade(folder, installed, *flags, download="cat", installs=True, enrolls=False):
+async def create_migration_path(api):
+    return f"/install/{(await MigratingHost.create(api.client)).code}"
+
+
+async def run_upgrade(folder, installed, *flags, download="cat", installs=True, create_path=None):
     """Run the server's script on a host whose package manager and curl are stubs. The package contains its version."""
     (folder / "packages").mkdir()
     (folder / "packages" / PACKAGE).write_text(OFFERED)
@@ -51,7 +57,7 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True, 
         (folder / name).write_text(f"#!/bin/sh\n{lines}\n")
         (folder / name).chmod(0o755)
     async with open_api(replaced={"agent_packages": AgentPackageRepository(str(folder / "packages"))}) as api:
-        path = await create_install_path(api) if enrolls else "/install/agent/upgrade"
+        path = await create_path(api) if create_path else "/install/agent/upgrade"
         script = await (await api.client.get(path)).get_data(as_text=True)
     environ = {"PATH": f"{folder}:{os.environ['PATH']}"}
     result = subprocess.run(  # noqa: ASYNC221 nothing else runs
@@ -100,8 +106,20 @@ async def test_older_agent_is_upgraded(tmp_path):
 async def test_install_command_upgrades_an_agent_without_the_target(
     tmp_path, installed, flags, exit_code, version, message
 ):
-    code, output, new_version = await run_upgrade(tmp_path, installed, *flags, enrolls=True)
+    code, output, new_version = await run_upgrade(tmp_path, installed, *flags, create_path=create_install_path)
     assert (code, new_version) == (exit_code, version)
+    assert message in output
+
+
+@pytest.mark.parametrize(
+    ("installed", "installs", "exit_code", "message"),
+    [("1.9.0", True, 0, "-migrate -yes"), ("1.9.0", False, 1, "can't migrate"), ("", True, 1, "can't migrate")],
+)
+async def test_install_command_upgrades_an_agent_that_cannot_migrate(tmp_path, installed, installs, exit_code, message):
+    code, output, _ = await run_upgrade(
+        tmp_path, installed, "-yes", installs=installs, create_path=create_migration_path
+    )
+    assert code == exit_code
     assert message in output
 
 

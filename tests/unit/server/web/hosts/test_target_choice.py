@@ -199,12 +199,13 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert "Web server" not in (await admin.get(f"{PAGE}&usage=client")).id("install").text
 
 
-async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one() -> None:
+async def test_add_host_page_offers_no_certificate_of_the_server() -> None:
     async with open_api() as api:
         params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
         await api.harness.certificates.request(SERVER_CALLER, params)
         page = await (await administrator(api)).get("host-add")
-        assert "No certificates yet" in page.text
+        assert "Get certificates for a host" in page.text
+        assert "Install an existing certificate" not in page.text
         assert "No install command" not in page.text
 
 
