@@ -26,7 +26,7 @@ from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.agent.setup.name_results import list_name_results
-from acme_manager.agent.setup.plan import HostSetupPlan
+from acme_manager.agent.setup.plan import HostSetupPlan, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
@@ -53,6 +53,7 @@ class MigrationRun:
         self._record = replace(build_undo_record(host.places, migration.pending[0].name), migration=migration.id)
         self._readable: Sequence[Certificate] | None = None
         self._site_plans: SitePlans = {}
+        self._final_config = ""  # for `_site_plans`
 
     def run(self) -> None:
         """Give each pending certificate its outcome. Raises AcmeManagerError and OSError if the run can't go on."""
@@ -72,7 +73,9 @@ class MigrationRun:
 
     def _run_steps(self) -> None:
         migration = self._migration
-        plan_sites(self._host, migration, migration.pending)  # order nothing that can't be used
+        trial_plans = list_plans(plan_sites(self._host, migration, migration.pending))
+        if trial_plans:  # order nothing that the sites or the agent's configuration can't take
+            render_agent_configs(self._places, trial_plans)
         unrouted = [certificate for certificate in migration.pending if certificate.route_names]
         if unrouted:
             print("Adding the challenge routes...", flush=True)
@@ -117,9 +120,9 @@ class MigrationRun:
             certificate.adds_entry |= certificate.identity not in existing_entries
         self._migration.save(self._places)
         all_plans = list_plans(self._site_plans)
-        outcome = install_certificate_files(
-            self._host, [plan.entry for plan in all_plans], all_plans[-1].initial_config
-        )
+        configs = render_agent_configs(self._places, all_plans)
+        self._final_config = configs.final
+        outcome = install_certificate_files(self._host, [plan.entry for plan in all_plans], configs.initial)
         for certificate, plans in self._site_plans.items():
             files = [path for plan in plans for path in plan.certificate.paths]
             try:
@@ -129,14 +132,16 @@ class MigrationRun:
 
     def _switch_sites(self, certificates: Sequence[MigratedCertificate], interruption: Interruption) -> Sequence[str]:
         site_plans = self._site_plans
+        config = self._final_config
         if list(site_plans) != certificates:  # each plan builds on the plans before it
             site_plans = plan_sites(self._host, self._migration, certificates, self._readable)
-        if not site_plans:
-            return []
+            if not site_plans:
+                return []
+            config = render_agent_configs(self._places, list_plans(site_plans)).final
         unused = [certificate for certificate in site_plans if not certificate.is_in_use]
         self._mark_in_use(unused)
         try:
-            comparison = self._apply_site_plans(site_plans, interruption)
+            comparison = self._apply_site_plans(site_plans, config, interruption)
         except (AcmeManagerError, OSError):
             for certificate in unused:  # a rollback can fail too
                 certificate.is_in_use = any(
@@ -148,7 +153,7 @@ class MigrationRun:
             certificate.detail = "\n".join(_describe_sites(certificate, plans, comparison))
         return list(describe_comparison(comparison))
 
-    def _apply_site_plans(self, site_plans: SitePlans, interruption: Interruption) -> ComparisonResult:
+    def _apply_site_plans(self, site_plans: SitePlans, config: str, interruption: Interruption) -> ComparisonResult:
         """Apply the plans. Each plan has its own undo record, so that `service remove` can revert one certificate."""
         all_plans = list_plans(site_plans)
         with ExitStack() as records:
@@ -163,7 +168,7 @@ class MigrationRun:
                     )
                     records.enter_context(record_edits_for_undo(self._places.undo_records, record, plan.change.edits))
             with switch_sites(all_plans, self._places, interruption) as comparison:
-                write_config_file_atomically(self._places.config, all_plans[-1].final_config.encode())
+                write_config_file_atomically(self._places.config, config.encode())
                 return comparison
 
     def _set_up_services(

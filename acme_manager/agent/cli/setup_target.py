@@ -56,7 +56,7 @@ def plan_target_install(session: SetupSession, target: Target, prompter: Setting
         entry=entry,
         summary=["", *plan.summary],
         question=f"Install the certificate for {enrollment.names[0]} as described?",
-        config=host.places.render_config_with_certificate({"install": entry.identity}, {}),
+        config=host.places.render_config_with_certificates([{"install": entry.identity}], {}),
         setup=replace(session.setup, target=target.id, answers=dialogue.retry_values),
         begin=partial(_apply_plan, plan, host.places),
         own_files=plan.own_files,

@@ -20,7 +20,7 @@ from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.new_host import record_left_out_names
-from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
+from acme_manager.agent.setup.plan import AgentConfigs, HostSetupPlan, plan_host_setup, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
@@ -47,14 +47,15 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
     server = _choose_web_server(setup.web_server, prompter)
     server_name = get_web_server_name(server)
     plan = plan_host_setup(server, setup.enrollment, session.host, replaces_exact=setup.replace)
+    configs = render_agent_configs(session.host.places, [plan])
     return InstallPlan(
         entry=plan.entry,
         summary=list(_describe_plan(plan)),
         question=_format_question(plan, server) if server else "",
         advice_if_declined=[f"{_OTHER_TARGETS_ADVICE}."],
-        config=plan.initial_config,
+        config=configs.initial,
         setup=replace(setup, web_server=server_name or NO_WEB_SERVER),
-        begin=partial(_apply_plan, plan, session.host),
+        begin=partial(_apply_plan, plan, configs, session.host),
         certificate_files=plan.certificate.paths,
         reloaded_web_server=server_name if plan.reloads_web_server else "",
         web_server_files=[edit.path for edit in plan.change.edits],
@@ -92,10 +93,12 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
 
 
 @contextmanager
-def _apply_plan(plan: HostSetupPlan, host: HostEnroller, interruption: Interruption) -> Iterator[TargetResult]:
-    with _change_web_server(plan, host, interruption) as comparison:
+def _apply_plan(
+    plan: HostSetupPlan, configs: AgentConfigs, host: HostEnroller, interruption: Interruption
+) -> Iterator[TargetResult]:
+    with _change_web_server(plan, configs, host, interruption) as comparison:
         results = list_name_results(plan, comparison.confirmed)
-        outcome = _run_agent(plan, host, plan.final_config, _list_unserved_names(results))
+        outcome = _run_agent(plan, host, configs.final, _list_unserved_names(results))
         lines = [str(result) for result in results]
         if not plan.server:
             lines.insert(0, f"  These are its files: {' '.join(plan.certificate.paths)}")
@@ -108,7 +111,7 @@ def _apply_plan(plan: HostSetupPlan, host: HostEnroller, interruption: Interrupt
 
 @contextmanager
 def _change_web_server(
-    plan: HostSetupPlan, host: HostEnroller, interruption: Interruption
+    plan: HostSetupPlan, configs: AgentConfigs, host: HostEnroller, interruption: Interruption
 ) -> Iterator[ComparisonResult]:
     if not (plan.server and plan.reloads_web_server):
         yield ComparisonResult()
@@ -118,7 +121,7 @@ def _change_web_server(
             yield comparison
     except (AcmeManagerError, OSError):
         with suppress(AcmeManagerError, OSError):  # the server should show the result, but the user needs the cause
-            _run_agent(plan, host, plan.fallback_config, plan.certificate.names)
+            _run_agent(plan, host, configs.fallback, plan.certificate.names)
             start_agent_service(host.places)
         raise
 

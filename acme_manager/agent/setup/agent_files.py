@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from difflib import SequenceMatcher
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -232,48 +233,36 @@ class AgentInstallation:
             for path in paths
         ]
 
-    def render_config_with_certificate(
+    def render_config_with_certificates(
         self,
-        entry: Mapping[str, Any],
+        entries: Sequence[Mapping[str, Any]],
         common_settings: Mapping[str, Any],
         *,
-        replaces_hook: bool = False,
-        text: str = "",
+        replaced_hooks: Collection[str] = (),
     ) -> str:
-        """Return the configuration text with a certificate entry, and with `common_settings` in `common`.
+        """Return the configuration text with certificate entries, and with `common_settings` in `common`.
 
-        Existing settings are not changed, except for `post_cmd_run` with `replaces_hook`. Raises Conflict if the entry
-        has a command and commands are disabled. A planned `text` takes the place of the file.
+        Existing settings are not changed, except for the `post_cmd_run` of the identities in `replaced_hooks`. Raises
+        Conflict if an entry has a command and commands are disabled.
         """
         common = self._load_common_settings()
-        if common is None and not text:
+        if common is None:
             content = {
                 "common": {"certificate_dir": f"{self.get_certificate_dir()}/", "cmd_enabled": True, **common_settings}
             }
-            return f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{format_config_entry_as_yaml(entry)}"
-        if "post_cmd_run" in entry and common and not common.cmd_enabled:
+            text = f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{format_config_entry_as_yaml(entries[0])}"
+        elif not common.cmd_enabled and any("post_cmd_run" in entry for entry in entries):
             raise Conflict(
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"
             )
-        text = text or read_text_file(self.config)
+        else:
+            text = read_text_file(self.config)
         existing_config = load_yaml_text(text) or {}
         try:
             for name, value in common_settings.items():
                 if name not in existing_config["common"]:
                     text = set_yaml_value(text, ("common", name), value)
-            for index, existing_entry in enumerate(existing_config.get("certificate") or ()):
-                if get_entry_file_stem(existing_entry) == get_entry_file_stem(entry):
-                    existing_command = existing_entry.get("post_cmd_run")  # may reload another web server
-                    if replaces_hook:
-                        text = set_yaml_value(text, ("certificate", index, "post_cmd_run"), entry["post_cmd_run"])
-                    elif (
-                        existing_command
-                        and existing_command != entry.get("post_cmd_run", existing_command)
-                        and "reload" not in existing_config["common"]
-                    ):
-                        text = set_yaml_value(text, ("common", "reload"), True)
-                    return _add_missing_entry_settings(text, ("certificate", index), existing_entry, entry)
-            return append_yaml_block_item(text, ("certificate",), dict(entry))
+            return _add_entries(text, entries, replaced_hooks)
         except InvalidRequest as error:
             raise Conflict(f"'{error.where}' in {self.config} {error}") from None
 
@@ -325,7 +314,38 @@ class AgentInstallation:
 
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
-        return self.load_config(pull_only=True).common if self.config.exists() else None
+        return _load_common_section(self, self.config.read_bytes()) if self.config.exists() else None
+
+
+@lru_cache(maxsize=1)
+def _load_common_section(places: AgentInstallation, _content: bytes) -> CommonSection:
+    """Load the section once for each content of the file, because a plan needs it often for each certificate."""
+    return places.load_config(pull_only=True).common
+
+
+def _add_entries(text: str, entries: Sequence[Mapping[str, Any]], replaced_hooks: Collection[str]) -> str:
+    """Append the new entries with one edit, because each edit parses the whole text, and complete the other entries."""
+    stems = list(map(get_entry_file_stem, (load_yaml_text(text) or {}).get("certificate") or ()))
+    new_entries = []
+    for entry in entries:
+        if get_entry_file_stem(entry) not in stems:
+            stems.append(get_entry_file_stem(entry))
+            new_entries.append(dict(entry))
+    if new_entries:
+        text = append_yaml_block_item(text, ("certificate",), *new_entries)
+    load = lru_cache(maxsize=1)(load_yaml_text)
+    for entry in entries:
+        config = load(text)
+        index = stems.index(get_entry_file_stem(entry))
+        existing_entry = config["certificate"][index]
+        existing_command = existing_entry.get("post_cmd_run")  # may reload another web server
+        has_other_command = existing_command and existing_command != entry.get("post_cmd_run", existing_command)
+        if stems[index] in replaced_hooks:
+            text = set_yaml_value(text, ("certificate", index, "post_cmd_run"), entry["post_cmd_run"])
+        elif has_other_command and "reload" not in config["common"]:
+            text = set_yaml_value(text, ("common", "reload"), True)
+        text = _add_missing_entry_settings(text, ("certificate", index), existing_entry, entry)
+    return text
 
 
 def _add_missing_entry_settings(

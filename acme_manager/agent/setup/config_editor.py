@@ -34,7 +34,7 @@ class ConfigEditor:
         """Read the configuration, and add an entry for `identity` if there is none. Raises ConfigInvalid."""
         identities = list(places.load_config(pull_only=True).certificates_by_identity)
         if identity and identity not in identities:
-            return cls(places.render_config_with_certificate({"install": identity}, {}), [*identities, identity])
+            return cls(places.render_config_with_certificates([{"install": identity}], {}), [*identities, identity])
         return cls(read_text_file(places.config), identities)
 
     def locate_entry(self, identity: str) -> KeyPath:

@@ -24,6 +24,7 @@ class EnrolledEntry:
     identity: str
     certificate_key: str
     certificate_keys_by_file: Mapping[Path, str]
+    hook: str = ""  # of the existing entry
 
     @property
     def files(self) -> Collection[Path]:
@@ -69,4 +70,10 @@ async def choose_enrolled_entry(config: AgentConfig, enrollment: HostEnrollment)
     if config.common.certificate_dir:
         for identity, key in keys.items():
             keys_by_file |= dict.fromkeys(get_certificate_paths(config.common, identity).list_public_paths(), key)
-    return EnrolledEntry(identity=candidates[0], certificate_key=enrolled.key, certificate_keys_by_file=keys_by_file)
+    existing = config.certificates_by_identity.get(candidates[0])
+    return EnrolledEntry(
+        identity=candidates[0],
+        certificate_key=enrolled.key,
+        certificate_keys_by_file=keys_by_file,
+        hook=existing.post_cmd_run if existing else "",
+    )

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import (
@@ -43,24 +45,33 @@ _NO_HOOK_NOTICE = (
 class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The changes that `setup` will make on this host. Without a web server, only the agent's files change.
 
-    The agent's configuration is `initial_config` until the web server is reconfigured, and `final_config` afterwards.
-    After a rollback it is `fallback_config`, with which the user can configure the web server manually. `notes` are
-    shown with the change.
+    `settings` are those of the agent's entry, without the `hook` and the `check`, which need the changed sites.
+    `displaced_files` are the agent's files that the web server no longer serves. `notes` are shown with the change.
     """
 
     entry: EnrolledEntry
     certificate: NewCertificate
     server: WebServerDriver | None = None
     change: WebServerConfigChange = WebServerConfigChange(edits=())
-    initial_config: str
-    fallback_config: str
-    final_config: str
+    settings: Mapping[str, Any]
+    hook: str = ""
+    replaced_hook: str = ""
+    check: str = ""
+    displaced_files: Sequence[Path] = ()
     notes: Sequence[str] = ()
 
     @property
     def reloads_web_server(self) -> bool:
         """Whether any site will use the certificate."""
         return self.certificate.file in self.change.served_files
+
+
+class AgentConfigs(msgspec.Struct, frozen=True, kw_only=True):
+    """The text of the agent's configuration until the web server is reconfigured, after a rollback, and afterwards."""
+
+    initial: str
+    fallback: str  # with which the user can configure the web server manually
+    final: str
 
 
 def plan_host_setup(
@@ -74,7 +85,7 @@ def plan_host_setup(
 ) -> HostSetupPlan:
     """Inspect this host's files and plan the changes. Raises AcmeManagerError if the setup can't proceed.
 
-    The plan builds on the `earlier` plans, which are applied together with it. Its configurations include theirs.
+    The plan builds on the `earlier` plans, which are applied together with it.
     """
     earlier_on_server = [plan for plan in earlier if plan.server is server]
     facts = server.kind if server else NGINX
@@ -92,17 +103,7 @@ def plan_host_setup(
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=dropped_names,
     )
-    render_config = partial(places.render_config_with_certificate, common_settings=facts.common)
-    config = render_config(entry, text=earlier[-1].initial_config if earlier else "")
-    earlier_config = earlier[-1].final_config if earlier else ""
-    plan = HostSetupPlan(
-        entry=enrolled,
-        certificate=new,
-        server=server,
-        initial_config=config,
-        fallback_config=config,
-        final_config=render_config(entry, text=earlier_config) if earlier else config,
-    )
+    plan = HostSetupPlan(entry=enrolled, certificate=new, server=server, settings=entry)
     if server is None:
         return plan
     if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
@@ -113,20 +114,9 @@ def plan_host_setup(
         note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
     hook = build_reload_hook(server)
-    entry["post_cmd_run"] = hook
-    existing_entries = places.load_config(pull_only=True).certificates_by_identity
-    existing = existing_entries.get(enrolled.identity)
-    old_hook = existing.post_cmd_run if existing else ""
-    replaces_hook = is_superseded_hook(old_hook, server)
-    fallback_config = render_config(entry, replaces_hook=replaces_hook, text=earlier_config)
     agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
-    if change.check and not agent_verifies_sites:
-        entry["check"] = change.check
     displaced = enrolled.list_displaced_files(
         (certificate.path for certificate in change.previous if certificate.managed), change.served_files
-    )
-    final_config = places.remove_deployment_check(
-        render_config(entry, replaces_hook=replaces_hook, text=earlier_config), change.check, displaced
     )
     notes = [
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
@@ -134,13 +124,39 @@ def plan_host_setup(
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
         *(_describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
     ]
-    if replaces_hook:
-        notes.append(f"The certificate's reload command changes: {old_hook} -> {hook}")
-        if find_reloaded_web_server(old_hook) is not server:  # a new file format would run the stopped server's hook
-            editor = ConfigEditor(config, list(existing_entries))
-            editor.update(editor.locate_entry(enrolled.identity), {"post_cmd_run": old_hook}, {})
-            plan = replace(plan, initial_config=editor.text)
-    return replace(plan, change=change, fallback_config=fallback_config, final_config=final_config, notes=notes)
+    if is_superseded_hook(enrolled.hook, server):
+        notes.append(f"The certificate's reload command changes: {enrolled.hook} -> {hook}")
+        plan = replace(plan, replaced_hook=enrolled.hook)
+    check = "" if agent_verifies_sites else change.check
+    return replace(plan, change=change, hook=hook, check=check, displaced_files=displaced, notes=notes)
+
+
+def render_agent_configs(places: AgentInstallation, plans: Sequence[HostSetupPlan]) -> AgentConfigs:
+    """Return the agent's configuration at each stage of applying some plans together. Raises AcmeManagerError."""
+    common = {
+        name: value for plan in plans for name, value in (plan.server.kind if plan.server else NGINX).common.items()
+    }
+    replaced_hooks = {plan.entry.identity for plan in plans if plan.replaced_hook}
+    render = partial(places.render_config_with_certificates, common_settings=common)
+    initial = render([plan.settings for plan in plans])
+    fallback = render([_build_entry(plan, post_cmd_run=plan.hook) for plan in plans], replaced_hooks=replaced_hooks)
+    final = fallback
+    if any(plan.check for plan in plans):
+        entries = [_build_entry(plan, post_cmd_run=plan.hook, check=plan.check) for plan in plans]
+        final = render(entries, replaced_hooks=replaced_hooks)
+    for plan in plans:
+        if plan.displaced_files:
+            final = places.remove_deployment_check(final, plan.change.check, plan.displaced_files)
+        # A new file format would run the hook of the stopped web server.
+        if plan.replaced_hook and find_reloaded_web_server(plan.replaced_hook) is not plan.server:
+            editor = ConfigEditor(initial, list(places.load_config(pull_only=True).certificates_by_identity))
+            editor.update(editor.locate_entry(plan.entry.identity), {"post_cmd_run": plan.replaced_hook}, {})
+            initial = editor.text
+    return AgentConfigs(initial=initial, fallback=fallback, final=final)
+
+
+def _build_entry(plan: HostSetupPlan, **settings: str) -> Mapping[str, Any]:
+    return {**plan.settings, **{name: value for name, value in settings.items() if value}}
 
 
 def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:

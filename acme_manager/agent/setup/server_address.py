@@ -39,6 +39,6 @@ class ServerAddressChange:
 def plan_server_address_change(places: AgentInstallation, new: ServerAddress) -> ServerAddressChange | None:
     """Return the correction; None if the address is unchanged, or no install command wrote it. Raises Conflict."""
     old = places.read_server_address()
-    if old is None or old == new:
+    if old is None or old == new or not places.token.exists():  # a new host has the package's example URL
         return None
     return ServerAddressChange(old=old, new=new)

@@ -38,30 +38,30 @@ def append_yaml_list_item(text: str, key_path: KeyPath, item: Any) -> str:
     )
 
 
-def append_yaml_block_item(text: str, key_path: KeyPath, item: dict[str, Any]) -> str:
-    """Append a list item in block style, so that users can easily add more. An existing flow list keeps its style."""
+def append_yaml_block_item(text: str, key_path: KeyPath, *items: dict[str, Any]) -> str:
+    """Append list items in block style, so that users can easily add more. An existing flow list keeps its style."""
     if _find_yaml_node(text, key_path) is None:
         text = set_yaml_value(text, key_path, None)
     node = _find_yaml_node(text, key_path)
     parent = _find_yaml_node(text, key_path[:-1])
+    block = "".join(map(_format_block_list_item, items))
     if isinstance(node, yaml.SequenceNode) and node.value:
-        items = [*_get_value_at_path(load_yaml_text(text), key_path), item]
+        after = _append_collection_entry(
+            text, node, block.removeprefix("- "), ", ".join(map(_format_inline_yaml, items))
+        )
         return _verify_only_value_changed(
-            text,
-            _append_collection_entry(
-                text, node, _format_block_list_item(item).removeprefix("- "), _format_inline_yaml(item)
-            ),
-            key_path,
-            items,
+            text, after, key_path, [*_get_value_at_path(load_yaml_text(text), key_path), *items]
         )
     if node is None or not isinstance(parent, yaml.MappingNode) or parent.flow_style:
-        return set_yaml_value(text, key_path, [item])
+        return set_yaml_value(text, key_path, list(items))
     # remove the empty value: `[]`, `null` or nothing
     start = node.start_mark.index
     end = _get_node_end_offset(node)
     head = text[:start].rstrip(" ")
-    lines = _indent_lines(_format_block_list_item(item), parent.value[0][0].start_mark.column + 2)
-    return _verify_only_value_changed(text, _insert_after_line(head + text[end:], len(head), lines), key_path, [item])
+    lines = _indent_lines(block, parent.value[0][0].start_mark.column + 2)
+    return _verify_only_value_changed(
+        text, _insert_after_line(head + text[end:], len(head), lines), key_path, list(items)
+    )
 
 
 def remove_yaml_key(text: str, key_path: KeyPath) -> str:

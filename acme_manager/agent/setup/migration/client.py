@@ -11,6 +11,7 @@ import attrs
 import trio
 
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
@@ -50,7 +51,11 @@ class MigrationClient:
     def propose(self, enrollment_token: str, proposal: HostProposal) -> MigrationStatus:
         """Submit the proposal, which uses up the enrollment token."""
         params = ProposalParams(
-            code=enrollment_token, secret=self.migration.secret, host=get_reported_host_name(), proposal=proposal
+            code=enrollment_token,
+            secret=self.migration.secret,
+            host=get_reported_host_name(),
+            machine_id=read_machine_id(),
+            proposal=proposal,
         )
         return self.host.send_with_api_token(partial(self._send, "", params))
 
@@ -89,7 +94,7 @@ class MigrationClient:
                 detail=certificate.detail[:MAX_MIGRATION_TEXT_CHARACTERS],
             )
             for certificate in certificates
-            if certificate.outcome
+            if certificate.outcome and certificate.selection.order is not OrderState.ORDERING  # the server refuses that
         )
         if results:
             params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)

@@ -90,7 +90,8 @@ def describe_proposal(proposal: HostProposal) -> Iterator[str]:
         yield f"    Used by: {', '.join(certificate.used_by) or 'no service that was found'}"
         if certificate.unselected_reason:
             yield f"    Not selected by default: {certificate.unselected_reason}"
-        yield from (f"    {line}" for line in certificate.stops)
+        if certificate.stops:
+            yield "\n      ".join(["    If selected:", *certificate.stops])
     yield f"Searched for users of the current files: {', '.join(proposal.searched)}."
     yield from proposal.notes
     yield "The new private keys will be stored on the server."

@@ -257,7 +257,7 @@ def test_new_install_command_replaces_only_its_own_outdated_hook(
     offer(monkeypatch, tmp_path, "www", "ECDSA")
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
-    places.config.write_text(places.render_config_with_certificate({"install": "www", "post_cmd_run": old_hook}, {}))
+    places.config.write_text(places.render_config_with_certificates([{"install": "www", "post_cmd_run": old_hook}], {}))
 
     def run_agent_once(*_):
         assert is_running or "reload apache2" not in places.config.read_text()

@@ -47,7 +47,7 @@ def test_existing_agent_grants_folder_access_to_an_unprivileged_web_server(
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     places.config.write_text(f"common: {common}\ncertificate: [{{domain: a.test, issuer: ca}}]\n")
-    text = places.render_config_with_certificate({"domain": "b.test", "issuer": "ca"}, CADDY.common)
+    text = places.render_config_with_certificates([{"domain": "b.test", "issuer": "ca"}], CADDY.common)
     assert text == (
         f"common: {{certificate_dir: /certs/, cmd_enabled: true, certificate_dir_perm: {mode}}}\n"
         "certificate: [{domain: a.test, issuer: ca}, {domain: b.test, issuer: ca}]\n"
@@ -70,15 +70,17 @@ def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(
     places = AgentInstallation(tmp_path)
     places.config.parent.mkdir(parents=True)
     install = {"install": "ca/a.test"}
-    first = places.render_config_with_certificate({**entry, **NGINX.more}, {})
+    first = places.render_config_with_certificates([{**entry, **NGINX.more}], {})
     places.config.write_text(first)  # the first setup was interrupted, or only installed files
     reload = {"check": "127.0.0.1:443", "post_cmd_run": "systemctl reload nginx"}
     for more, formats in (NGINX.more, ["fullchain"]), (HAPROXY.more, ["fullchain", "combined"]):
-        places.config.write_text(places.render_config_with_certificate({**install, **more, **reload}, {}))
+        places.config.write_text(places.render_config_with_certificates([{**install, **more, **reload}], {}))
         written = yaml.safe_load(places.config.read_text())
         assert written["certificate"] == [{**entry, "formats": formats, **reload}]
         both = yaml.safe_load(
-            places.render_config_with_certificate({**install, **more, "post_cmd_run": "systemctl reload haproxy"}, {})
+            places.render_config_with_certificates(
+                [{**install, **more, "post_cmd_run": "systemctl reload haproxy"}], {}
+            )
         )
         assert both == {**written, "common": {**written["common"], "reload": True}}
 
@@ -109,3 +111,14 @@ def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_pa
     places.write_client_certificate_flags("/new.crt", "/new.key")
     flags = "-log.level debug -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
     assert f"FLAGS='{flags}'\n" in read_text_file(places.defaults)
+
+
+@pytest.mark.parametrize("existing", ["", "certificate: [{install: a}]\n", "certificate:\n- install: a\n"])
+def test_several_entries_are_added_at_once_and_merged_by_identity(tmp_path: Path, existing: str) -> None:
+    places = AgentInstallation(tmp_path)
+    places.config.parent.mkdir(parents=True)
+    places.config.write_text(f"common:\n  certificate_dir: {tmp_path}\n  cmd_enabled: true\n{existing}")
+    entries = [{"install": name, "post_cmd_run": "systemctl reload nginx"} for name in "abc"]
+    second_server = {"install": "c", "post_cmd_run": "systemctl reload haproxy"}
+    config = yaml.safe_load(places.render_config_with_certificates([*entries, second_server], {}))
+    assert (config["certificate"], config["common"]["reload"]) == (entries, True)
