@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from http import HTTPStatus
-from shlex import quote
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.errors import ApiError
 from acme_manager.admin_cli.output import ask_yes_or_no, can_prompt, is_terminal, print_note
+from acme_manager.admin_cli.text import format_command
 
 _PATH = "/endpoints/lan-names"
 
@@ -25,10 +25,10 @@ def list_unconfirmed_addresses(preview: JsonObject) -> list[str]:
     return sorted({address for name in preview["names"] if name["needs_confirmation"] for address in name["addresses"]})
 
 
-def describe_lan_names(preview: JsonObject) -> str:
+def describe_lan_names(*previews: JsonObject) -> str:
     """Return a line for each name, and a line with the ports."""
-    lines = [f"  {name['name']} at {', '.join(name['addresses'])}" for name in preview["names"]]
-    lines.append(f"  Ports, once an agent has verified them: {', '.join(map(str, preview['ports']))}")
+    lines = [f"  {name['name']} at {', '.join(name['addresses'])}" for preview in previews for name in preview["names"]]
+    lines.append(f"  Ports, once an agent has verified them: {', '.join(map(str, previews[0]['ports']))}")
     return "\n".join(lines)
 
 
@@ -42,25 +42,31 @@ def send_confirmation(
     return confirmed
 
 
-def offer_lan_checks(client: ApiClient, certificate_id: str, addresses: Sequence[str], *, may_ask: bool) -> None:
-    """As a step of another command, confirm the `addresses`. Without any, ask on a terminal, or say how to confirm."""
-    try:
-        preview = preview_lan_names(client, certificate_id)
-    except ApiError as error:
-        if addresses or error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return  # an older server has no automatic endpoints
-    if addresses:
-        confirmed = send_confirmation(client, certificate_id, preview, addresses)
-        print_note(f"The server may check these names on the LAN:\n{describe_lan_names(confirmed)}")
+def confirm_given_addresses(client: ApiClient, certificate_id: str, addresses: Sequence[str]) -> None:
+    """As a step of another command, confirm the addresses from the command line."""
+    confirmed = send_confirmation(client, certificate_id, preview_lan_names(client, certificate_id), addresses)
+    print_note(f"The server may check these names on the LAN:\n{describe_lan_names(confirmed)}")
+
+
+def offer_lan_checks(client: ApiClient, certificate_ids: Sequence[str], *, may_ask: bool) -> None:
+    """As a step of another command, ask once about all names on the LAN. Without a terminal, say how to confirm."""
+    previews = {}
+    for certificate_id in certificate_ids:
+        try:
+            preview = preview_lan_names(client, certificate_id)
+        except ApiError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            continue  # the server is older, or the certificate has been deleted
+        if list_unconfirmed_addresses(preview):
+            previews[certificate_id] = preview
+    if not previews:
         return
-    unconfirmed = list_unconfirmed_addresses(preview)
-    if not unconfirmed:
-        return
-    print_note(f"The server can check these names on the LAN every hour:\n{describe_lan_names(preview)}")
+    print_note(f"The server can check these names on the LAN every hour:\n{describe_lan_names(*previews.values())}")
     is_interactive = may_ask and can_prompt() and is_terminal(sys.stdout)
     if is_interactive and ask_yes_or_no("Let the server connect to these addresses?", default=False):
-        send_confirmation(client, certificate_id, preview, unconfirmed)
+        for certificate_id, preview in previews.items():
+            send_confirmation(client, certificate_id, preview, list_unconfirmed_addresses(preview))
     else:
-        command = f"acme-manager endpoint confirm {quote(certificate_id)}"
-        print_note(f"The names are checked only on the host until you run: {command}")
+        commands = (format_command("endpoint", "confirm", certificate_id) for certificate_id in previews)
+        print_note("\n  ".join(["The names are checked only on the host until you run:", *commands]))

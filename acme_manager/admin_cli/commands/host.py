@@ -25,7 +25,7 @@ from acme_manager.admin_cli.confirmation import (
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
-from acme_manager.admin_cli.lan_names import offer_lan_checks
+from acme_manager.admin_cli.lan_names import confirm_given_addresses, offer_lan_checks
 from acme_manager.admin_cli.object_names import format_id, format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
@@ -298,7 +298,10 @@ def _add_host_to_certificate(
         body = {**body, "target": target}
         if setup["target"]["group"] == "remote":
             place = "a nearby Linux host"
-    offer_lan_checks(client, reference.id, confirmed_addresses, may_ask=not (unattended or session.json))
+    if confirmed_addresses:
+        confirm_given_addresses(client, reference.id, confirmed_addresses)
+    else:
+        offer_lan_checks(client, [reference.id], may_ask=not (unattended or session.json))
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     for warning in enrollment.get("warnings", ()):  # an older server does not send the field
         print_note(warning, "yellow")

@@ -15,6 +15,7 @@ from acme_manager.admin_cli.command import Command
 from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options, dry_run_option, end_if_dry_run
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
+from acme_manager.admin_cli.lan_names import offer_lan_checks
 from acme_manager.admin_cli.object_names import format_id, format_with_owner
 from acme_manager.admin_cli.options import limit_option, list_option
 from acme_manager.admin_cli.output import (
@@ -180,6 +181,8 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
     if migration["state"] == "declined":
         raise CliError("the migration was declined", "To start again, run 'acme-manager host add'.")
     session.print_details(migration, _print_migration)
+    issued_ids = [entry["certificate_id"] for entry in migration["certificates"] if entry["certificate_id"]]
+    offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
     outcomes = {certificate["outcome"] for certificate in migration["certificates"] if certificate["selected"]}
     if wait and outcomes != {"migrated"}:
         print_note("Fix the causes, and then run on the host: sudo acme-manager-client setup -retry")

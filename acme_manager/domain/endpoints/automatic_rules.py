@@ -28,7 +28,9 @@ MAX_COMPARED_HOSTS = 100
 """How many of a certificate's faulty hosts are searched for the fault of an endpoint."""
 
 
-def select_automatic_problems(problems: Sequence[EndpointProblem], served: ServedChain) -> list[EndpointProblem]:
+def select_automatic_problems(
+    problems: Sequence[EndpointProblem], served: ServedChain, *, is_delivery_pending: bool
+) -> list[EndpointProblem]:
     """Return the problems of a served certificate that count at an automatic endpoint."""
     has_expired = served.verdict.has(VerdictCode.EXPIRED)
     is_rejected = has_expired or any(problem.code is EndpointProblemCode.REJECTED for problem in problems)
@@ -40,6 +42,8 @@ def select_automatic_problems(problems: Sequence[EndpointProblem], served: Serve
         if problem.code is EndpointProblemCode.EXPIRING:
             # The current version has its own renewal date and alerts.
             return not served.is_current or has_expired or bool(problem.certificate)
+        if problem.code is EndpointProblemCode.OUTDATED:
+            return not is_delivery_pending  # a destination may take days to apply a version, and has its own deadline
         return True
 
     return list(filter(counts, problems))

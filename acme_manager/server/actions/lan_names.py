@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
+
 import attrs
 
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.actions.endpoints import find_certificate
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.endpoints.lan_names import LanName
@@ -30,6 +35,21 @@ class ConfirmLanNamesParams:
 async def preview_lan_names(viewer: Viewer, certificate: Certificate) -> list[LanName]:
     """Return a certificate's names on the LAN. Only administrators may learn the addresses, so others get none."""
     return await current_services().endpoints.lan_names.preview(certificate) if viewer.admin else []
+
+
+async def list_unconfirmed_certificates(
+    viewer: Viewer, certificate_keys: Iterable[str]
+) -> list[tuple[Certificate, list[LanName]]]:
+    """Return those of the certificates that have a name for the viewer to confirm, each with its preview."""
+    certificates = list(
+        filter(None, (find_visible_certificate(viewer, CertificateId.from_key(key)) for key in certificate_keys))
+    )
+    previews = await map_concurrently(partial(preview_lan_names, viewer), certificates)
+    return [
+        (certificate, names)
+        for certificate, names in zip(certificates, previews, strict=True)
+        if any(name.needs_confirmation for name in names)
+    ]
 
 
 async def confirm_lan_names(viewer: Viewer, params: ConfirmLanNamesParams) -> list[LanName]:

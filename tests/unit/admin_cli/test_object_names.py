@@ -63,7 +63,10 @@ async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch)
                 result = await run_cli(*title.split(), form, *options, environ=environ)
                 outcomes.add((result.exit_code, result.stderr.partition("Error: ")[2]))
             assert len(outcomes) == 1, (title, outcomes)
-            assert result.exit_code == 0 or re.search("Error: sent|not an imported", result.stderr), (title, result)
+            assert result.exit_code == 0 or re.search("Error: sent|not an imported|are turned off", result.stderr), (
+                title,
+                result,
+            )
             tested.append(title)
         assert len(tested) > 25
 

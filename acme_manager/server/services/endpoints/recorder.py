@@ -48,6 +48,7 @@ from acme_manager.domain.endpoints.state import (
     ServedCertificate,
     record_check,
 )
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.activity.download_places import DownloadPlaces
 from acme_manager.server.services.certificate_store.store import CertificateStore
@@ -55,6 +56,7 @@ from acme_manager.server.services.certificate_store.versions import RevokedSeria
 from acme_manager.server.services.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.trust import EndpointTrust, EndpointTrustLoader
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import LazyCertificateIndex
 
@@ -75,12 +77,14 @@ class EndpointCheckRecorder:
         trust: EndpointTrustLoader,
         discovery: DiscoveryInventory,
         certificates: CertificateStore,
+        reports: HostReportRegistry,
     ) -> None:
         self._deps = deps
         self._registry = registry
         self._trust = trust
         self._discovery = discovery
         self._certificates = certificates
+        self._reports = reports
         self._revoked = RevokedSerials(deps)
         self._download_places = DownloadPlaces(deps)
         self._by_names = LazyCertificateIndex(
@@ -187,7 +191,11 @@ class EndpointCheckRecorder:
             allow_untrusted = True
             result = replace(result, error=_UNREADABLE_CA)
         problems = find_certificate_problems(served, now, allow_untrusted=allow_untrusted)
-        return result, select_automatic_problems(problems, served) if endpoint.is_automatic else problems
+        if endpoint.is_automatic and problems:
+            host_states = self._reports.hosts_by_deployment_state(managed) if managed else {}
+            is_pending = HostDeploymentStatus.ARRIVING in host_states
+            problems = select_automatic_problems(problems, served, is_delivery_pending=is_pending)
+        return result, problems
 
     async def _judge(
         self, endpoint: MonitoredEndpoint, pem: str, trust: EndpointTrust, managed: Certificate | None

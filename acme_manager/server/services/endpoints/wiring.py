@@ -50,7 +50,7 @@ def build_endpoint_services(
     tasks = deps.tasks
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
-    recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates)
+    recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates, reports)
     checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust), discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     automatic = AutomaticEndpointUpdater(deps, registry, reports, checker.wakeup)

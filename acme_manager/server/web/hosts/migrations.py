@@ -5,6 +5,7 @@ from __future__ import annotations
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
 from acme_manager.server.actions.hosts.migration_view import describe_migration
@@ -17,6 +18,7 @@ from acme_manager.server.actions.hosts.migrations import (
     get_migration,
     list_migration_choices,
 )
+from acme_manager.server.actions.lan_names import list_unconfirmed_certificates
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -85,10 +87,14 @@ async def submit_decline_migration(viewer: Viewer, form: Form) -> Response:
 async def _render_migration(
     viewer: Viewer, migration: Migration, form: Form, *, command: str = "", error: BaseException | None = None
 ) -> Response:
+    described = describe_migration(migration)
+    issued_keys = [entry.certificate_id for entry in described.certificates if entry.certificate_id]
     return await render_page(
         "hosts/migration.html",
         viewer,
-        migration=describe_migration(migration),
+        migration=described,
+        lan_certificates=await list_unconfirmed_certificates(viewer, issued_keys),
+        standard_ports=STANDARD_PORTS,
         form=form,
         command=command,
         unattended_command=make_command_unattended(command),

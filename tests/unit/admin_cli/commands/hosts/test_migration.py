@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from contextlib import asynccontextmanager
+from ipaddress import ip_address
+from unittest import mock
 
 from structlog.testing import capture_logs
 
-from acme_manager.admin_cli import output
+from acme_manager.admin_cli import lan_names, output
 from acme_manager.admin_cli.commands import host_migration
 from tests.unit.admin_cli.small_site import Site
 from tests.unit.server.api.harness import open_api
@@ -21,6 +23,8 @@ from tests.unit.server.api.hosts.migrating_host import (
     propose,
 )
 from tests.unit.server.api.socket_server import serving
+from tests.unit.server.web.access.helpers import configure_common
+from tests.unit.server.web.browser import administrator
 
 PROPOSAL = (propose(SHOP, DEAD), propose(BLOG, unselected_reason="a hook", stops=["deploy.sh"]), propose(UNFORWARDED))
 
@@ -57,6 +61,26 @@ async def test_script_confirms_a_selection_and_gets_the_results():
         assert f"{BLOG}: Manual step needed" in await site.run("host confirm web-7", expect=1)
         await host.report("migrated", BLOG)
         assert f"{BLOG}: Migrated" in await site.run("host confirm web-7")
+
+
+async def test_page_and_terminal_offer_the_checks_on_the_lan():
+    async with add_host() as (site, host):
+        configure_common(site.api.services, automatic_endpoints=True, admin_lan_endpoints=True)
+        endpoints = site.api.services.endpoints
+        endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address("192.168.1.20")})
+        await site.run(f"host confirm {host.id} --select {BLOG} --skip {UNFORWARDED} --drop-missing --yes --no-wait")
+        await host.order(SHOP, BLOG)
+        for name in (SHOP, BLOG):
+            await host.report("migrated", name)
+        admin = await administrator(site.api)
+        assert (await admin.get(f"host-migration?id={host.id}")).text.count("at 192.168.1.20") == 2
+        ask = mock.Mock(return_value=True)
+        with mock.patch.multiple(lan_names, can_prompt=lambda: True, is_terminal=lambda _: True, ask_yes_or_no=ask):
+            assert "endpoint confirm" in await site.run("host confirm web-7 --yes")
+            await site.run("host confirm web-7")
+        ask.assert_called_once()
+        assert {name.name for name in endpoints.registry.names.table.records()} == {SHOP, BLOG}
+        assert "192.168.1.20" not in (await admin.get(f"host-migration?id={host.id}")).text
 
 
 async def test_terminal_asks_about_the_exceptions(monkeypatch):

@@ -108,6 +108,17 @@ async def test_moved_site_is_notified_a_day_after_the_renewal():
         assert list(await shop.list_rows()) == [HTTPS, "web1"]
 
 
+async def test_destination_keeps_its_time_to_apply_a_version():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        serial = (await shop.check())[HTTPS]["addresses"][0]["certificate"]["serial"]
+        await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
+        deadline = shop.services.clock.now() + timedelta(days=4)
+        await shop.report(served={"ok": False, "serial": serial}, pending_until=deadline.isoformat())
+        assert (await shop.check(days=3))[HTTPS]["health"]["level"] == "healthy"
+        assert (await shop.check(days=2))[HTTPS]["health"]["level"] == "at_risk"
+
+
 async def test_checks_outlast_the_host_and_a_restart():
     async with open_shop() as shop:
         await shop.report(HTTPS)
