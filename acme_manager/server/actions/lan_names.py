@@ -33,7 +33,7 @@ class ConfirmLanNamesParams:
 
 
 async def preview_lan_names(viewer: Viewer, certificate: Certificate) -> list[LanName]:
-    """Return a certificate's names on the LAN. Only administrators may learn the addresses, so others get none."""
+    """Return the LAN names that a page offers for confirmation: none unless the viewer is an administrator."""
     return await current_services().endpoints.lan_names.preview(certificate) if viewer.admin else []
 
 

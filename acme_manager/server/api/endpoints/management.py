@@ -29,7 +29,7 @@ from acme_manager.server.actions.endpoints import (
     save_endpoint,
     search_endpoints,
 )
-from acme_manager.server.actions.lan_names import ConfirmLanNamesParams, confirm_lan_names, preview_lan_names
+from acme_manager.server.actions.lan_names import ConfirmLanNamesParams, confirm_lan_names
 from acme_manager.server.actions.schemas import (
     CertificateReference,
     DisplayStatusResponse,
@@ -218,9 +218,9 @@ async def add_certificate_endpoints() -> Response:
 async def list_lan_names() -> Response:
     """List the names of a certificate that resolve to LAN addresses. The server connects to none of the addresses."""
     viewer = Viewer.from_api_key(require_api_key())
-    viewer.require_admin()
+    viewer.require_admin_or_auditor()
     certificate = find_certificate(viewer, parse_query(LanNamesQuery).certificate)
-    return _build_lan_names_response(await preview_lan_names(viewer, certificate))
+    return _build_lan_names_response(await current_services().endpoints.lan_names.preview(certificate))
 
 
 @routes.post("/lan-names")

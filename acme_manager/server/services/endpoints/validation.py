@@ -39,6 +39,8 @@ def get_server_address_policy(context: NodeContext, endpoint: MonitoredEndpoint)
     common = context.settings.common
     networks = common.endpoint_networks
     advice = "have an agent check the endpoint, or add its network to common.endpoint_networks in config.yml"
+    if endpoint.is_automatic:
+        advice = "add its network to common.endpoint_networks"
     if common.admin_lan_endpoints:
         # A stored endpoint may come from a backup that has been tampered with.
         networks += tuple(map(ip_network, filter(_is_confirmable, endpoint.confirmed_addresses)))

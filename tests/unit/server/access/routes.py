@@ -903,7 +903,7 @@ ADDRESS_LIST = {"owner": NEW_ENDPOINT["owner"], "text": NEW_ENDPOINT["address"]}
 MONITORED_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}", "agent": HOST}
 LAN_CERTIFICATE = {"certificate": f"shop/test/{DOMAIN}"}
 ENDPOINT_ROUTES = (
-    Route("GET /api/v1/endpoints/lan-names", ADMINISTRATOR, query=LAN_CERTIFICATE),
+    Route("GET /api/v1/endpoints/lan-names", OVERSEERS, query=LAN_CERTIFICATE),
     Route(
         "POST /api/v1/endpoints/lan-names",
         ADMINISTRATOR,
