@@ -126,13 +126,14 @@ def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -
     selection = next((selection for selection in migration.selections if selection.key == proposed.key), None)
     if selection is None:
         return response
+    certificate = current_services().migrations.rights.find_certificate(migration, selection)
     progress = selection.outcome if selection.outcome and not selection.error else selection.order
     return replace(
         response,
         names=selection.names,
         selected=True,
         reuses=selection.certificate_key if selection.reused_uid else "",
-        certificate_id=selection.certificate_key if selection.order is OrderState.ISSUED else "",
+        certificate_id=certificate.key if certificate and selection.order is OrderState.ISSUED else "",
         order=selection.order,
         outcome=selection.outcome,
         status=_STATUS_LABELS[progress],

@@ -232,6 +232,7 @@ async def get_migration(viewer: Viewer, migration_id: str) -> Migration:
 
 
 async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
+    viewer.require_token_manager(viewer.owner)
     migration = await get_migration(viewer, migration_id)
     request = current_request()
     request.owner = migration.owner

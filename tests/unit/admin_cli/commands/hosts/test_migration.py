@@ -7,10 +7,12 @@ from contextlib import asynccontextmanager
 from ipaddress import ip_address
 from unittest import mock
 
+import trio
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import lan_names, output
 from acme_manager.admin_cli.commands import host_migration
+from acme_manager.domain.access.invitation_code import InvitationCode
 from tests.unit.admin_cli.small_site import Site
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import (
@@ -90,6 +92,26 @@ async def test_terminal_asks_about_the_exceptions(monkeypatch):
             monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Migrate 2" in question)
         await site.run("host confirm web-7 --no-wait")
         assert await list_selected_names(host) == [[SHOP], [UNFORWARDED]]
+
+
+async def test_host_add_waits_for_the_proposal_and_the_results(monkeypatch):
+    code = InvitationCode.generate()
+    async with add_host() as (site, _):
+        monkeypatch.setattr(InvitationCode, "generate", lambda: code)
+        host = MigratingHost(site.api.client, code.text)
+
+        async def advance_host():
+            if (await host.review())["state"] == "waiting_for_host":
+                await host.submit(propose(SHOP))
+            else:
+                await host.order(SHOP)
+                await host.report("migrated", SHOP)
+
+        monkeypatch.setattr(host_migration, "poll", lambda _timeout: [trio.from_thread.run(advance_host)])
+        for module in (host_migration, output):
+            monkeypatch.setattr(module, "can_prompt", lambda: True)
+            monkeypatch.setattr(module, "ask_yes_or_no", lambda _question, default: True)
+        assert f"{SHOP}: Migrated" in await site.run("host add --issuer test --wait")
 
 
 async def test_names_are_given_in_advance(tmp_path):

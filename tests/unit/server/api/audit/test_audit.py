@@ -25,6 +25,7 @@ EXEMPT = {
     "declarations.check_declarations",
     "impact.analyze_impact",
     "reports.take_report",
+    "migrating_agents.wait_for_host_migration",
     "discovery.submit_discovered_certificates",
     "findings.take_findings",
     "endpoint_checks.submit_check_result",
