@@ -93,9 +93,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, targe
 
 def describe_creator(viewer: Viewer) -> InstallCommandCreator:
     """Return the viewer in a form that can be stored, and authorized again later."""
-    login = viewer.login
-    stored_login = replace(login, id="-") if login else None
-    return InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=stored_login)
+    return InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=viewer.login)
 
 
 def _validate_target(target: Target, certificate: Certificate) -> None:

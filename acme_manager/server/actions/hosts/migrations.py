@@ -195,7 +195,11 @@ def _require_extensible_token(migration: Migration, host: EnrollingHost) -> None
 async def _complete_confirmation(migration: Migration, confirmer: InstallCommandCreator) -> Migration:
     """Return a migration as confirmed, with the challenges that the person's own requests would get."""
     services = current_services()
-    migration = replace(migration, confirmer=confirmer, expires_at=services.clock.now() + CONFIRMATION_LIFETIME)
+    migration = replace(
+        migration,
+        confirmer_fields=confirmer.to_record_fields(),
+        expires_at=services.clock.now() + CONFIRMATION_LIFETIME,
+    )
     caller = services.migrations.rights.get_caller(migration)
 
     async def choose_challenge(selection: Selection) -> Selection:

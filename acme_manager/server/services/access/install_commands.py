@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from operator import attrgetter
@@ -35,7 +35,13 @@ class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def from_invitation(cls, invitation: Invitation) -> InstallCommandCreator:
         """Return who created an install command."""
-        return cls(actor=invitation.actor, actor_purpose=invitation.actor_purpose, login=_parse_login(invitation))
+        return cls.from_record_fields(invitation.record)
+
+    @classmethod
+    def from_record_fields(cls, fields: Mapping[str, str]) -> InstallCommandCreator:
+        """Parse the result of `to_record_fields`. Earlier releases stored fewer fields."""
+        login = session_from_json(json.loads(fields["login"])) if fields.get("login") else None
+        return cls(actor=fields.get("actor", ""), actor_purpose=fields.get("actor_purpose", ""), login=login)
 
     @property
     def origin(self) -> CredentialOrigin:
@@ -45,7 +51,7 @@ class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
         return CredentialOrigin.for_member(self.login.name, self.login.owner)
 
     def to_record_fields(self) -> dict[str, str]:
-        """Return the fields for the invitation's record."""
+        """Return the fields for the record of an invitation or a migration."""
         fields = {"actor": self.actor, "actor_purpose": self.actor_purpose}
         if self.login is not None:
             fields["login"] = json.dumps(session_to_json(replace(self.login, id="-")))
@@ -90,11 +96,6 @@ def build_new_host_subject(owner: str) -> Ref:
     return build_owned_subject(ObjectKind.HOST, owner, "(new host)")
 
 
-def _parse_login(invitation: Invitation) -> LoginSession | None:
-    text = invitation.record.get("login")
-    return session_from_json(json.loads(text)) if text else None
-
-
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InstallCommands:
     """Manages the install commands that were created, but not used yet. Methods that wait raise storage errors."""
@@ -104,7 +105,7 @@ class InstallCommands:
 
     def require_authorized_creator(self, invitation: Invitation) -> None:
         """Raise AccessDenied unless the creator of a command may still enroll hosts. A logout changes nothing."""
-        login = _parse_login(invitation)
+        login = InstallCommandCreator.from_invitation(invitation).login
         if login is not None and not self._may_enroll_hosts(login):
             raise AccessDenied(
                 "the install command no longer works, because the permissions of its creator were removed or "
@@ -139,7 +140,7 @@ class InstallCommands:
 
         Other creators can regain their access, for example through a team's groups, so their commands stay cancellable.
         """
-        login = _parse_login(invitation)
+        login = InstallCommandCreator.from_invitation(invitation).login
         return login is not None and bool(login.user_id) and not self._may_enroll_hosts(login)
 
     async def list_open_commands(self) -> Sequence[OpenInstallCommand]:

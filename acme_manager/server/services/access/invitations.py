@@ -65,11 +65,6 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record.get("actor", "")
 
     @property
-    def actor_purpose(self) -> str:
-        """The purpose of the API key that created a host's invitation, if any."""
-        return self.record.get("actor_purpose", "")
-
-    @property
     def is_for_host(self) -> bool:
         """Whether the invitation is an install command, and not the invitation of a node."""
         return bool(self.actor)

@@ -77,12 +77,17 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     secret_hash: str = ""
     proposal: HostProposal = HostProposal()
     missing_names: tuple[str, ...] = ()  # from DNS
-    confirmer: InstallCommandCreator | None = None
+    confirmer_fields: dict[str, str] = {}
     is_declined: bool = False
     selections: tuple[Selection, ...] = ()
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
     granted_keys: tuple[str, ...] = ()  # of the certificates that this migration has added to the token
+
+    @property
+    def confirmer(self) -> InstallCommandCreator | None:
+        """The person who has confirmed the selections."""
+        return InstallCommandCreator.from_record_fields(self.confirmer_fields) if self.confirmer_fields else None
 
     @property
     def state(self) -> MigrationState:
