@@ -579,3 +579,4 @@ async def test_fix_names_the_port_and_the_other_file_that_a_service_uses(host: H
     (fault,) = (await combine_observations_into_result(observations["ours"], ours, NOW)).faults
     assert "for a.test on port 993" in fault.message
     assert "To fix this: configure it to use the files in certificate_dir instead of /etc/old.pem" in fault.message
+    assert fault.message.endswith("dovecot. For renewals, post_cmd_run must reload this service too")
