@@ -21,7 +21,7 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
 SETTLE_TIMEOUT_SECONDS = 3 * WAIT_TIMEOUT_SECONDS  # some workers of the server run once a minute
 _INSTALL_SCRIPT = f"""
 ln -sf {sys.prefix}/bin/acme-manager* /usr/bin/
-cp {ROOT}/config/systemd/* /etc/systemd/system/
+cp {ROOT}/config/systemd/*.service {ROOT}/config/systemd/*.socket /etc/systemd/system/
 cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
 systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
 install -d -m 2750 -g acme-manager /etc/acme-manager

@@ -58,8 +58,8 @@ class Lab:
         for name in names:
             await self.dns.add(ZONE, name, "A", self.addresses[machine.name])
 
-    async def run_admin_cli(self, *arguments: str) -> str:
-        """Run `acme-manager` on the server's host, and return its standard output."""
+    async def run_admin_cli(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run `acme-manager` on the server's host, and expect success."""
 
         def run() -> subprocess.CompletedProcess[str]:
             with self.server.program.place.entered():
@@ -75,7 +75,7 @@ class Lab:
 
         result = await trio.to_thread.run_sync(run, abandon_on_cancel=True)
         assert result.returncode == 0, result.stdout + result.stderr
-        return result.stdout
+        return result
 
 
 async def run_on(machine: Machine, script: str, *, exit_code: int = 0) -> str:
