@@ -31,6 +31,7 @@ CERTIFICATE_ID = f"shop/test/{DOMAIN}"
 TESTED_ELSEWHERE = {"apply", "certificate renew", "certificate request", "context delete"}
 TESTED_ELSEWHERE |= {"certificate import", "certificate cancel-csr", "certificate automate"}  # in test_imports.py
 TESTED_ELSEWHERE |= {"endpoint confirm"}  # in test_automatic.py
+TESTED_ELSEWHERE |= {"endpoint import"}  # in test_confirmation.py
 TESTED_ELSEWHERE |= {"issuer inherit"}  # in declarative/test_server_settings.py
 
 

@@ -93,6 +93,7 @@ GETS: Mapping[str, Get] = {
     "ui_endpoints.show_endpoints_page": Get(who=Role.OWNER),
     "ui_endpoints.show_endpoint_page": Get(who=Role.OWNER, query=_ENDPOINT, about_one=True),
     "ui_endpoints.show_endpoint_form": Get(who=Role.SCOPED),
+    "ui_endpoints.show_import_form": Get(who=Role.SCOPED),
     "ui_endpoints.show_monitor_certificate_form": Get(who=Role.SCOPED, query=_MONITORED, about_one=True),
     "ui_endpoints.show_lan_names_form": Get(who=Role.ADMIN, query=_MONITORED),
     "ui_endpoints.show_remove_endpoint_form": Get(who=Role.SCOPED, query=_ENDPOINT, about_one=True),
@@ -272,6 +273,7 @@ POSTS: Mapping[str, Post] = {
     "ui_endpoints.submit_save_endpoint": Post(
         who=Role.SCOPED, fields={"owner": "{owner}", "address": "{domain}", "agent": "gateway"}
     ),
+    "ui_endpoints.submit_import_endpoints": Post(who=Role.SCOPED, fields={"owner": "{owner}", "text": "{domain}"}),
     "ui_endpoints.submit_monitor_certificate": Post(who=Role.SCOPED, fields=_MONITORED),
     "ui_endpoints.submit_confirm_lan_names": Post(who=Role.ADMIN, fields=_MONITORED),
     "ui_endpoints.submit_remove_endpoint": Post(who=Role.SCOPED, fields=_ENDPOINT),

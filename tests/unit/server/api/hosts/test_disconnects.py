@@ -4,31 +4,14 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.server.services.hosts.streams.disconnects import DisconnectDetector
 from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.api.hosts.disconnects import run_detector
 from tests.unit.server.api.hosts.event_streams import open_node
 
 CONNECTED = ("ok", False, [])
 DISCONNECTED = ("attention", True, [get_runbook_entry("disconnected").format_title("web")])
-
-
-def run_detector(node):
-    services = node.api.services
-    deps = node.api.harness.base
-    presence = services.hosts.streams.presence
-    detector = DisconnectDetector(
-        fetches=services.activity.fetches,
-        state=deps.state,
-        ring=deps.ring,
-        presence=presence,
-        reports=services.hosts.reports,
-        renames=services.hosts.renames,
-        clock=deps.clock,
-    )
-    return run_in_background(detector.check_forever)
 
 
 async def send_report(node):

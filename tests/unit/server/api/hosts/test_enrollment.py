@@ -17,20 +17,9 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, Api, open_api
+from tests.unit.server.api.hosts.enrollment import HOST, create_enrollment_code, list_visible_domains
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
-
-HOST = "/api/v1/invitation/host"
-
-
-async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
-    (certificate,) = [
-        candidate for _, candidate in api.harness.state.certificates.items() if candidate.domain == domain
-    ]
-    code, _ = await api.services.hosts.enrollment.create_enrollment_code(
-        certificate, InstallCommandCreator(actor="API key")
-    )
-    return code.text
 
 
 async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> Any:
@@ -41,11 +30,6 @@ async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> An
 
 def tokens_of(api: Api, host: str) -> list[Token]:
     return [token for token in api.services.access.tokens.list_tokens() if token.enrolled_host == host]
-
-
-async def list_visible_domains(api: Api, bearer: str) -> set[str]:
-    response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
-    return {certificate["domain"] for certificate in await response.get_json()}
 
 
 async def test_audit_log_names_the_enrolling_host() -> None:

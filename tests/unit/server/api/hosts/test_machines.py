@@ -14,9 +14,9 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.server.services.hosts.reports.record import encode_host_report
 from tests.unit.server.api.harness import ADMIN, Api, open_api
+from tests.unit.server.api.hosts.disconnects import run_detector
+from tests.unit.server.api.hosts.enrollment import HOST, create_enrollment_code, list_visible_domains
 from tests.unit.server.api.hosts.event_streams import open_node
-from tests.unit.server.api.hosts.test_disconnects import run_detector
-from tests.unit.server.api.hosts.test_enrollment import HOST, create_enrollment_code, list_visible_domains
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
 
 pytestmark = pytest.mark.exhaustive

@@ -143,9 +143,10 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
             shown = page.text
         else:
             (tmp_path / "list.csv").write_bytes(text.encode("cp1252"))
-            shown = (
-                await Site(server).run("endpoint", None, "import", str(tmp_path / "list.csv"), "--owner=alice", "-y")
-            ).stderr
+            arguments = ("import", str(tmp_path / "list.csv"), "--owner=alice", "-y")
+            await Site(server).run("endpoint", None, *arguments, "--dry-run")
+            assert len(await list_confirmed(monitor)) == 1
+            shown = (await Site(server).run("endpoint", None, *arguments)).stderr
         assert f"at {NAS}" in shown
         assert {
             endpoint["address"]: (endpoint["confirmed_addresses"], endpoint["starttls"], endpoint["allow_untrusted"])

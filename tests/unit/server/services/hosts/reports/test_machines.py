@@ -22,7 +22,7 @@ from acme_manager.server.services.hosts.reports.renames import HostRenames
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.harness import MovableClock, make_partial_deps, settings_with
-from tests.unit.server.services.hosts.reports.test_record import Nodes
+from tests.unit.server.services.hosts.reports.nodes import Nodes
 
 pytestmark = pytest.mark.exhaustive
 

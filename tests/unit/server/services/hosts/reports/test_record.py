@@ -4,7 +4,6 @@ import json
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import timedelta
-from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -12,33 +11,15 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.server.services.hosts.reports.changes import HostChanges
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
-from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.harness import MovableClock, make_partial_deps, settings_with
+from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.services.hosts.reports.nodes import Nodes
 
 REPORT = AgentHostReport(
     host="web1", version="1", certificates=(InstalledCertificate(issuer="le", domain="a.example"),)
 )
 PLACE = "certificates/.acme-manager/hosts/alice/web1"
-
-
-@attrs.frozen
-class Nodes:
-    """All nodes; they can be restarted together."""
-
-    clock: MovableClock
-    storage: MemoryStorage
-    stack: ExitStack
-
-    def start(self) -> HostChanges:
-        base = make_partial_deps(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
-        reports = HostReportRegistry(base.ring, self.clock, base.collections, base.state.serials)
-        self.stack.enter_context(reports.subscribed())
-        return HostChanges(reports=reports, on_host_removed=AsyncMock())
 
 
 @pytest.fixture
