@@ -29,6 +29,7 @@ from acme_manager.agent.setup.agent_files import (
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.migration.removal import return_to_old_client
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -83,6 +84,8 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         remaining = places.load_config(pull_only=False)
         if isinstance(service, LocalService):
             _forget_service(service, remaining)
+            if service.identity not in remaining.certificates_by_identity:
+                notes = [*notes, *return_to_old_client(places, service.identity, interruption)]
         for file in removal.login_files:
             file.unlink(missing_ok=True)
         if UnfinishedSetup.find_for_service(places, get_service_key(service)):

@@ -24,7 +24,12 @@ from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddres
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.migration.client import MigrationClient
-from acme_manager.agent.setup.migration.proposal import build_proposal, choose_candidates, describe_proposal
+from acme_manager.agent.setup.migration.proposal import (
+    build_proposal,
+    choose_candidates,
+    describe_proposal,
+    describe_unused_certificates,
+)
 from acme_manager.agent.setup.migration.sites import list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations, lock_migrations
 from acme_manager.agent.setup.server_address import plan_server_address_change
@@ -77,7 +82,7 @@ def _propose(
     migration.candidates = choose_candidates(inventory, preview.given_names)
     if not migration.candidates:
         message = "this host has no site or certificate to migrate: add a site, and run the same command again"
-        raise Conflict("\n".join([message, *inventory.problems]))
+        raise Conflict("\n".join([message, *describe_unused_certificates(inventory), *inventory.problems]))
     migration.may_use_port_80 = find_http_web_server() is None
     migration.enrolls_host = not places.config.exists()
     proposal = build_proposal(migration.candidates, inventory, uses_port_80=migration.may_use_port_80)

@@ -18,14 +18,10 @@ from acme_manager.common.util.pki_files import PkiFile, to_pem
 
 def derive_relay_settings(flags: AgentFlags, urls: Sequence[str], environ: Mapping[str, str]) -> RelaySettings:
     """Return an agent's connection settings without any secret. Raises OSError and ValueError for the CA file."""
-    server_urls = [url.removesuffix(API_PATH) for url in urls]
-    if flags.client_cert_file:
-        # The relay has no key for a client certificate. The server's TLS port also answers challenges in plain HTTP.
-        server_urls += [url.replace("https://", "http://", 1) for url in server_urls]
     uses_ca_file = flags.tls_ca_file and not (flags.tls_pinned_key or flags.tls_skip_verify)
     return RelaySettings(
         agent_config=os.path.realpath(flags.config_path),
-        urls=tuple(dict.fromkeys(server_urls)),
+        urls=tuple(dict.fromkeys(url.removesuffix(API_PATH) for url in urls)),
         pinned_keys=flags.tls_pinned_key,
         ca_certificates=to_pem(PkiFile.read(flags.tls_ca_file).require_certificates()) if uses_ca_file else "",
         verifies_tls=not flags.tls_skip_verify,

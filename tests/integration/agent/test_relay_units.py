@@ -49,7 +49,7 @@ for socket in (RelaySocket.PUBLIC, RelaySocket.PUBLIC, RelaySocket.LOOPBACK):
 disable_relay(places, RelaySocket.PUBLIC)
 
 subprocess.run(["systemctl", "start", "apache2"], check=True)
-assert "uses port 80" in explain_unavailable_relay(places, RelaySocket.PUBLIC)
+assert "uses port 80" in explain_unavailable_relay(places, RelaySocket.PUBLIC, connection[1])
 server = find_http_web_server()
 change = plan_routes(server, add=names)
 WebServerTransaction(server=server, change=change, trust=TrustStore(()), interruption=Interruption()).run()

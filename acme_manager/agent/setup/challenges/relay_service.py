@@ -43,8 +43,10 @@ def is_relay_enabled(places: AgentInstallation, socket: RelaySocket) -> bool:
     return _get_condition_file(places, socket).exists()
 
 
-def explain_unavailable_relay(places: AgentInstallation, socket: RelaySocket) -> str:
-    """Return why the relay can't listen on a socket; empty if the relay can. Raises HostCommandFailed."""
+def explain_unavailable_relay(places: AgentInstallation, socket: RelaySocket, tls: AgentFlags) -> str:
+    """Return why the relay can't work on a socket; empty if the relay can. Raises HostCommandFailed."""
+    if tls.client_cert_file:
+        return "the agent connects with a client certificate, whose key the HTTP-01 relay must not have"
     if not places.has_systemd_service:
         return "the HTTP-01 relay needs systemd, and the agent's systemd units"
     for unit in (socket.value, f"{RELAY_SERVICE}.service"):
@@ -58,7 +60,7 @@ def explain_unavailable_relay(places: AgentInstallation, socket: RelaySocket) ->
 
 def enable_relay(places: AgentInstallation, socket: RelaySocket, url: str, tls: AgentFlags) -> None:
     """Have the relay listen, now and after a reboot, for the server at a URL. Raises AcmeManagerError and OSError."""
-    obstacle = explain_unavailable_relay(places, socket)
+    obstacle = explain_unavailable_relay(places, socket, tls)
     if obstacle:
         raise Conflict(obstacle)
     drop_in = plan_sandbox_drop_in(places, SETTINGS_FILE.parent)

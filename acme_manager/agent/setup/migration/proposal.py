@@ -62,6 +62,7 @@ def build_proposal(
 ) -> HostProposal:
     """Return the proposal for these candidates."""
     notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE, *(f"Warning: {problem}" for problem in inventory.problems)]
+    notes += describe_unused_certificates(inventory)
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(
             f"Only {MAX_PROPOSED_CERTIFICATES} of {len(inventory.candidates)} certificates fit into one proposal. "
@@ -81,6 +82,18 @@ def build_proposal(
         for key, candidate in candidates.items()
     )
     return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))
+
+
+def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
+    """Yield a note about the certificates that another client renews, but that are not proposed."""
+    used_files = {renewal.file for candidate in inventory.candidates for renewal in candidate.renewals}
+    unused = [
+        str(certificate)
+        for certificate in inventory.client_certificates
+        if certificate.is_renewed and certificate.file not in used_files
+    ]
+    if unused:
+        yield f"Not proposed and still renewed, because no service was found to use the files: {', '.join(unused)}."
 
 
 def describe_proposal(proposal: HostProposal) -> Iterator[str]:

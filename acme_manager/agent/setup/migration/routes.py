@@ -46,7 +46,7 @@ class MigrationRoutes:
         places = self.host.places
         server = find_http_web_server()
         socket = RelaySocket.LOOPBACK if server else RelaySocket.PUBLIC
-        obstacle = explain_unavailable_relay(places, socket)
+        obstacle = explain_unavailable_relay(places, socket, self.host.tls)
         if obstacle:
             self._ask_for_forwarding(certificates, server, obstacle)
             return []
@@ -75,7 +75,7 @@ class MigrationRoutes:
         """Remove the routes of abandoned certificates with one reload, and the relay with the last route."""
         active = self._list_active_certificates()
         needed_names = {name for certificate in active for name in certificate.selection.names}
-        abandoned = [certificate for certificate in self.migration.certificates.values() if certificate.is_abandoned]
+        abandoned = [certificate for certificate in self.migration.certificates.values() if not certificate.needs_route]
         names = {name for certificate in abandoned for name in certificate.route_names} - needed_names
         server_names = sorted({certificate.route_server for certificate in abandoned if certificate.route_server})
         servers = [WEB_SERVERS[name] for name in server_names if WEB_SERVERS[name].is_installed]
@@ -104,7 +104,7 @@ class MigrationRoutes:
     def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
         migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}
         certificates = (item for migration in migrations.values() for item in migration.certificates.values())
-        return [certificate for certificate in certificates if not certificate.is_abandoned]
+        return [certificate for certificate in certificates if certificate.needs_route]
 
     def _list_shared_webroots(self, server: WebServerDriver, names: set[str]) -> set[tuple[str, Path]]:
         """Return the folders in which other clients validate these names. Raises Conflict if a client would fail."""

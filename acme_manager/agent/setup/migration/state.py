@@ -31,6 +31,7 @@ class MigratedCertificate(msgspec.Struct, kw_only=True, eq=False):
     identity: str = ""  # of the agent's entry
     adds_entry: bool = False
     is_in_use: bool = False  # a site or service may read the agent's files, so the entry has to stay
+    is_returned: bool = False  # `service remove` has given the certificate back to its old client
     outcome: SwitchOutcome | None = None  # None: in progress
     detail: str = ""
 
@@ -43,6 +44,11 @@ class MigratedCertificate(msgspec.Struct, kw_only=True, eq=False):
     def is_abandoned(self) -> bool:
         """Whether the certificate needs no route and no entry."""
         return self.outcome in {SwitchOutcome.NOT_MIGRATED, SwitchOutcome.UNDONE}
+
+    @property
+    def needs_route(self) -> bool:
+        """Whether the challenges of the certificate's names must keep reaching the server."""
+        return not (self.is_abandoned or self.is_returned)
 
     def fail(self, reason: object) -> None:
         """Leave the certificate out of the remaining steps of this run."""
@@ -90,6 +96,7 @@ class Migration(msgspec.Struct, kw_only=True):
         self.update(status)
         for certificate in self.certificates.values():
             if certificate.outcome is not SwitchOutcome.MIGRATED:
+                certificate.is_returned = False
                 certificate.outcome = None
                 certificate.detail = ""
                 self.is_finished = False

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
 from acme_manager.agent.setup.migration.client import MigrationClient
+from acme_manager.agent.setup.migration.removal import reclaim_from_old_clients
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import Migration, load_migrations
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -51,6 +52,8 @@ def undo_migrations(
             identities &= set(config.certificates_by_identity)
         is_complete = all(setup.metadata.migration != migration.id for setup in remaining)
         lines += _undo_migration(places, migration, identities, interruption, is_complete=is_complete)
+    if config:
+        lines += reclaim_from_old_clients(places, config, interruption)
     return lines
 
 

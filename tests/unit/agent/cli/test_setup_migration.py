@@ -247,10 +247,36 @@ def test_undo_without_the_server_names_the_remaining_certificates(host):
 
 
 def test_one_certificate_can_be_given_back(host):
+    files = host.read_files()
     assert host.migrate() == 0
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
     text = host.sites.read_text()
     assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
+    assert "$host = b.test" not in text, "the route would take certbot's challenges"
+    assert host.setup("-undo", "-yes") == 0, host.output
+    host.expect_migrated(*NAMES)
+    expect_undo(host, files)
+
+
+def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
+    host = empty_host
+    host.http_server = None
+    old_file = host.add_lineage("mail.test", authenticator="standalone")
+    folder = host.root / "etc/ssl/acme-manager/mail"
+    configure_postfix(host, old_file)
+    host.migrate()
+    configure_postfix(host, folder / "fullchain.pem")
+    assert host.setup("-retry") == 0, host.output
+    configure_postfix(host, old_file)
+    for service in (str(folder), "le/mail.test"):
+        assert remove_service(host.places, service, ServiceRemoveFlags(yes=True)) == 0
+    assert (host.list_sockets(), host.list_stopped_renewals()) == ([], set())
+
+
+def test_proposal_names_the_certificates_without_a_user(host):
+    host.add_lineage("unused.test")
+    host.migrate("-dry-run")
+    assert "found to use the files: certbot's certificate unused.test." in host.output
 
 
 def test_second_command_and_flags_of_other_setups_are_refused(host):

@@ -15,6 +15,8 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.relay import upstream
 from acme_manager.agent.relay.publishing import update_relay_settings
 from acme_manager.agent.relay.settings import read_relay_settings
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.challenges.relay_service import RelaySocket, explain_unavailable_relay
 from acme_manager.common.config.model import Flags
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
 from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
@@ -88,12 +90,14 @@ async def test_running_relay_follows_the_agents_pin_and_ca(file, tmp_path):
             assert (await fetcher.fetch(TOKEN)).status == status, flags
 
 
-async def test_relay_needs_no_client_certificate(file, tmp_path):
+async def test_relay_never_falls_back_to_plain_http_for_lack_of_a_client_certificate(file, tmp_path):
     files = server_files(tmp_path)
     tls = {"tls_cert_file": str(files.chain), "tls_key_file": str(files.key), "tls_client_ca_file": str(files.ca)}
     async with open_responder(file, **tls) as (server, fetcher):
         publish(file, server.url, tls_ca_file=str(files.ca), client_cert_file="agent.pem")
-        assert (await fetcher.fetch(TOKEN)).status == 200
+        assert (await fetcher.fetch(TOKEN)).status == 502
+    flags = AgentFlags(client_cert_file="agent.pem")
+    assert "client certificate" in explain_unavailable_relay(AgentInstallation(tmp_path), RelaySocket.LOOPBACK, flags)
 
 
 def test_relay_settings_are_public_and_have_no_secret(file, tmp_path):

@@ -1,11 +1,22 @@
 ---
-- name: Stop the agent
+- name: Stop the agent and its HTTP-01 relay
   ansible.builtin.systemd:
-    name: acme-manager-client
+    name: "{{ item }}"
     state: stopped
-    enabled: false
+    enabled: "{{ omit if item == 'acme-manager-client-relay' else false }}"  # only the sockets start the relay
+  loop:
+    - acme-manager-client
+    - acme-manager-client-relay.socket
+    - acme-manager-client-relay-public.socket
+    - acme-manager-client-relay
   register: _agent_stop
   failed_when: _agent_stop is failed and 'Could not find the requested service' not in _agent_stop.msg
+
+# With these settings, a reinstalled package would open the relay's port again.
+- name: Delete the relay's settings
+  ansible.builtin.file:
+    path: /var/lib/acme-manager-client-relay
+    state: absent
 
 - name: Remove the host from the server
   ansible.builtin.import_tasks: clean_up.yml

@@ -1,0 +1,71 @@
+"""Gives one migrated certificate back to its old ACME client after `service remove`, and reverts that for an undo."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.host import take_inventory
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals, stop_renewals
+from acme_manager.agent.setup.migration.routes import MigrationRoutes
+from acme_manager.agent.setup.migration.state import MigratedCertificate, load_migrations
+from acme_manager.agent.setup.transaction.interruption import Interruption
+
+
+def return_to_old_client(places: AgentInstallation, identity: str, interruption: Interruption) -> Sequence[str]:
+    """Let the old client of a removed entry validate and renew again, if a service is back on that client's files.
+
+    Otherwise the route stays, because a successor of the certificate may need the route. Returns the lines to print.
+    Raises AcmeManagerError and OSError.
+    """
+    lines = list[str]()
+    for migration in load_migrations(places).values():
+        for certificate in migration.certificates.values():
+            if certificate.identity != identity or not certificate.needs_route:
+                continue
+            if not _is_old_certificate_in_use(places, certificate):
+                continue
+            certificate.is_returned = True
+            migration.save(places)
+            lines += resume_renewals(list_renewal_files(certificate.candidate.renewals))
+            routes = MigrationRoutes(migration.create_enroller(places), migration)
+            routes.remove_abandoned(interruption)
+            renewal_obstacle = routes.release_port_80()
+            if certificate.route_server or certificate.uses_port_80:
+                lines.append(
+                    f"The challenges of {certificate.name} reach {certificate.candidate.renewals[0].client} again, "
+                    f"so the server can't renew {identity}. Delete that certificate on the server."
+                )
+            if renewal_obstacle:
+                lines.append(f"Warning for each other migrated certificate: {renewal_obstacle}")
+    return lines
+
+
+def reclaim_from_old_clients(
+    places: AgentInstallation, config: AgentConfig, interruption: Interruption
+) -> Sequence[str]:
+    """Revert `return_to_old_client` for the entries that exist again. Raises AcmeManagerError and OSError."""
+    lines = list[str]()
+    for migration in load_migrations(places).values():
+        for certificate in migration.certificates.values():
+            if not (certificate.is_returned and certificate.identity in config.certificates_by_identity):
+                continue
+            certificate.is_returned = False
+            certificate.detail = ""
+            routes = MigrationRoutes(migration.create_enroller(places), migration)
+            if certificate.route_names:
+                lines += routes.add([certificate], interruption)
+            lines += stop_renewals(places, certificate.candidate.renewals)
+            renewal_obstacle = routes.release_port_80() or certificate.detail
+            if renewal_obstacle:
+                certificate.fail(renewal_obstacle)
+                migration.is_finished = False
+                lines.append(f"Warning for {certificate.name}: {renewal_obstacle}")
+            migration.save(places)
+    return lines
+
+
+def _is_old_certificate_in_use(places: AgentInstallation, certificate: MigratedCertificate) -> bool:
+    used_files = {renewal.file for candidate in take_inventory(places).candidates for renewal in candidate.renewals}
+    return any(renewal.file in used_files for renewal in certificate.candidate.renewals)
