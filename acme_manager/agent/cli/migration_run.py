@@ -182,6 +182,8 @@ class MigrationRun:
             certificate.detail = "\n".join([certificate.detail, *result.lines]).strip("\n")
             if not result.is_complete:
                 certificate.outcome = SwitchOutcome.MANUAL_STEP
+                if certificate.uses_port_80:  # the user must know this before switching the service
+                    certificate.detail = f"{self._routes.predict_port_80_conflict()}\n{certificate.detail}".lstrip("\n")
             notes += result.notes
         return notes
 

@@ -22,6 +22,7 @@ from acme_manager.agent.setup.challenges.routes import (
     plan_routes,
 )
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import list_port_80_certificates
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
@@ -94,12 +95,14 @@ class MigrationRoutes:
         competing = list_port_80_certificates(self.host.places) if is_needed else ()
         if competing or not is_needed:
             disable_relay(self.host.places, RelaySocket.PUBLIC)
-        if not competing:
-            return ""
-        return (
-            f"The certificate can't be renewed yet, because port 80 stays free for {', '.join(map(str, competing))}. "
-            "Migrate or stop those renewals."
-        )
+        return _describe_port_80_conflict(competing)
+
+    def predict_port_80_conflict(self) -> str:
+        """Return why renewals will fail even after all manual steps, if so."""
+        active = self._list_active_certificates()
+        replaced_files = {renewal.file for certificate in active for renewal in certificate.candidate.renewals}
+        competing = list_port_80_certificates(self.host.places)
+        return _describe_port_80_conflict([other for other in competing if other.file not in replaced_files])
 
     def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
         migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}
@@ -134,6 +137,15 @@ class MigrationRoutes:
             if server:
                 instructions = format_manual_route(server, certificate.route_names, self.host.url)
             certificate.fail(f"{obstacle}.\n{instructions}")
+
+
+def _describe_port_80_conflict(competing: Sequence[ClientCertificate]) -> str:
+    if not competing:
+        return ""
+    return (
+        f"The certificate can't be renewed yet, because port 80 stays free for {', '.join(map(str, competing))}. "
+        "Migrate or stop those renewals."
+    )
 
 
 def _apply_change(server: WebServerDriver, change: WebServerConfigChange, interruption: Interruption) -> None:

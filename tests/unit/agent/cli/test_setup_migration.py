@@ -219,6 +219,7 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
     if has_other_certificate:
         host.add_lineage("other.test", authenticator="standalone")
     assert (host.migrate(), host.list_sockets()) == (3, [])
+    assert ("port 80 stays free" in host.output) == has_other_certificate
     configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
     assert (host.setup("-retry"), host.list_sockets()) == ((3, []) if has_other_certificate else (0, ["PUBLIC"]))
     assert ("port 80 stays free for certbot's certificate other.test" in host.output) == has_other_certificate
