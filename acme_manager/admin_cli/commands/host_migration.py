@@ -76,6 +76,8 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
         ) from error
     for warning in migration["warnings"]:
         print_note(warning, "yellow")
+    for names in migration["given_names"]:
+        print_note(f"Confirmed in advance: {', '.join(names)}")
     print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {_KEY_NOTE}")
     print_note(f"Run this command on the host. It works once, until {format_time(migration['expires_at'])}:")
     session.print_result(migration, migration["unattended_command" if unattended else "install_command"])
@@ -208,7 +210,7 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
     keys |= _find_keys(certificates, choices.select)
     keys -= _find_keys(certificates, choices.skip)
     missing_names = {name for certificate in certificates for name in certificate["missing_names"]}
-    dropped = {*choices.drop, *(missing_names if choices.drop_missing else ())}
+    dropped = {*map(str.lower, choices.drop), *(missing_names if choices.drop_missing else ())}
     if not dropped <= missing_names:
         raise InvalidInput(
             f"{min(dropped - missing_names)} can't be dropped", "Drop only proposed names that are missing from DNS."
@@ -276,7 +278,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
             ("Receives the existing key", certificate["reuses"] and format_id(certificate["reuses"])),
             ("Not selected by default", certificate["unselected_reason"]),
             ("Can't be selected", certificate["obstacle"]),
-            *(("Will stop", stop) for stop in certificate["stops"]),
+            *(("If selected", stop) for stop in certificate["stops"]),
         ]
         lines += [f"      {label}: {value}" for label, value in details if value]
     if migration["searched"]:
@@ -294,7 +296,7 @@ def _print_migration(migration: JsonObject) -> None:
     print_line(f"The migration is {migration['state'].replace('_', ' ')}.")
     for certificate in certificates:
         print_line(f"{', '.join(certificate['names'])}: {certificate['status']}")
-        if certificate["detail"]:
-            print_line(f"    {certificate['detail']}")
+        for line in certificate["detail"].splitlines():
+            print_line(f"    {line}")
     for warning in migration["warnings"]:
         print_note(warning, "yellow")

@@ -95,6 +95,13 @@ def stop_renewals(
     return lines
 
 
+def describe_remaining_jobs(certificates: Iterable[ClientCertificate]) -> Iterator[str]:
+    """Yield an instruction for each renewal that only the user can stop."""
+    for certificate in certificates:
+        if certificate.is_renewed and certificate.client != CERTBOT:
+            yield f"To stop the renewals of {certificate}, {_format_stop_instruction(certificate)}"
+
+
 def describe_planned_resumption(renewal_files: Iterable[str]) -> Iterator[str]:
     """Yield the part of an undo's confirmation that says who will renew the old certificates."""
     for file in map(Path, renewal_files):

@@ -20,6 +20,7 @@ from acme_manager.agent.setup.inventory.sites import WebServerSites, read_web_se
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 SEARCH_INCOMPLETE = f"the search for users of certificate files did not finish within {SEARCH_TIMEOUT_SECONDS:g} s"
 _READER_BY_CLIENT = {
@@ -87,8 +88,16 @@ class HostSurvey:
     def list_users(self, references: Iterable[PathReference]) -> Sequence[FileUser]:
         """Return the users of some references. A web server's sites stand for all its configuration files."""
         users = dict.fromkeys(reference.user for reference in references)
-        site_files = {file for sites in self.web_servers if sites.user in users for file in sites.loaded_files}
-        return [user for user in users if user.web_server or os.path.realpath(user.location) not in site_files]
+        web_users = []
+        other_users = [user for user in users if not user.web_server]
+        for sites in self.web_servers:
+            if sites.user not in users:
+                continue
+            site_users = [user for user in other_users if os.path.realpath(user.location) in sites.loaded_files]
+            other_users = [user for user in other_users if user not in site_users]
+            files = sorted({os.path.realpath(user.location) for user in site_users}) or [sites.user.location]
+            web_users.append(replace(sites.user, location=format_truncated_name_list(files)))
+        return [*web_users, *other_users]
 
     def _read_web_servers(self, root: Path) -> Iterator[WebServerSites]:
         for name, server in detect_web_servers().items():

@@ -62,6 +62,9 @@ def build_proposal(
 ) -> HostProposal:
     """Return the proposal for these candidates."""
     notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE, *(f"Warning: {problem}" for problem in inventory.problems)]
+    services = sorted({user.service for candidate in candidates.values() for user in candidate.users if user.target})
+    if services:
+        notes.append(f"These services need a manual step, which the command will print: {', '.join(services)}.")
     notes += describe_unused_certificates(inventory)
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(

@@ -179,7 +179,7 @@ def deploy_and_verify(
     if outcome.error:
         lines.append("Fix the cause of that error. If the service is not running, configure and start the service.")
     elif not is_complete:
-        lines.append("Configure the service to use these files, and start the service, or check the service's log.")
+        lines.append("Configure the service to use these files. Reload or start the service, or check its log.")
     elif run.problems:
         lines += ["\nThe agent also reported these problems on this host:", *run.problems]
     return TargetResult(lines=lines, is_complete=is_complete)

@@ -260,7 +260,9 @@ async def confirm_migration(
         migration = services.migrations.planner.select(stored, keys, dropped_names)
         name_lists = [selection.names for selection in migration.selections]
         current_request().audit_detail = _describe_for_audit(migration, name_lists)
-        return await services.migrations.store.save(await _complete_confirmation(migration, describe_creator(viewer)))
+        migration = await _complete_confirmation(migration, describe_creator(viewer))
+        await services.migrations.planner.require_missing_names_dropped(migration)
+        return await services.migrations.store.save(migration)
 
 
 async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:

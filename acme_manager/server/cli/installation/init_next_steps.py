@@ -20,6 +20,7 @@ _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in wit
 {warning}
 
 {first_step} Its page shows an install command for nginx, Apache, HAProxy or Caddy.
+To migrate a host from certbot, acme.sh or lego, click "Add a host" on the Hosts page instead.
 {secret}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
 

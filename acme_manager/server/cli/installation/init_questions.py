@@ -364,7 +364,8 @@ class InitQuestionnaire:
         )
         if provider is None:
             print(
-                "For HTTP-01, proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
+                "The install command from `acme-manager host add` sets up HTTP-01 on a host. Without that command,\n"
+                "proxy /.well-known/acme-challenge/ on port 80 of each domain to this server's port 8989."
             )
             print(
                 "Configuration examples for nginx, Apache, HAProxy and Caddy are in "

@@ -25,7 +25,7 @@ from acme_manager.server.services.migrations.orders import MigrationOrders
 from acme_manager.server.services.migrations.record import Migration, Selection
 from acme_manager.server.services.migrations.rights import MigrationRights, require_confirmer
 from acme_manager.server.services.migrations.store import MigrationStore
-from acme_manager.server.services.migrations.validation import clean_host_text
+from acme_manager.server.services.migrations.validation import clean_host_lines
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -127,7 +127,7 @@ class MigrationGrants:
             raise InvalidRequest(f"'outcome' must be one of {', '.join(SwitchOutcome)}", "results")
         selection = migration.get_selection(result.key)
         self.orders.require_ended(migration, selection)
-        selection = replace(selection, outcome=SwitchOutcome(result.outcome), detail=clean_host_text(result.detail))
+        selection = replace(selection, outcome=SwitchOutcome(result.outcome), detail=clean_host_lines(result.detail))
         if not selection.is_abandoned and selection.order is not OrderState.ISSUED:
             raise InvalidRequest(f"the certificate '{result.key}' is not issued: report 'not_migrated'", "results")
         if selection.is_abandoned and selection.order in {OrderState.ORDERING, OrderState.ISSUED}:

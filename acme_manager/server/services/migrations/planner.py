@@ -88,8 +88,7 @@ class MigrationPlanner:
     async def examine_proposal(self, migration: Migration) -> Migration:
         """Return the migration with its missing names, and with the reusable certificates unless these are fixed."""
         name_lists = [proposed.names for proposed in migration.proposal.certificates]
-        results = await self._check_names({name for names in name_lists for name in names}, None)
-        missing_names = tuple(sorted(name for name, result in results.items() if result.ok is False))
+        missing_names = await self._find_missing_names({name for names in name_lists for name in names})
         reusable = migration.reusable if migration.given_names else await self.find_reusable(migration, name_lists)
         return replace(migration, missing_names=missing_names, reusable=reusable)
 
@@ -112,6 +111,25 @@ class MigrationPlanner:
             # The person has seen the existing keys only for the proposed names.
             migration = self._add_selection(migration, proposed, names, may_reuse=names == proposed.names)
         return migration
+
+    async def require_missing_names_dropped(self, migration: Migration) -> None:
+        """Raise InvalidRequest if a name that could be dropped would fail an order. A confirmation is final."""
+        missing_names = set(migration.missing_names)
+        kept_names = set[str]()
+        for selection in migration.selections:
+            if not (selection.reused_uid or missing_names.issuperset(selection.names)):
+                kept_names |= missing_names.intersection(selection.route_names)
+        still_missing = await self._find_missing_names(kept_names)
+        if still_missing:
+            raise InvalidRequest(
+                f"HTTP-01 can't validate names that are missing from DNS: {', '.join(still_missing)}. Drop these "
+                "names (in the CLI: --drop-missing), add their DNS records, or deselect their certificates",
+                "drop_names",
+            )
+
+    async def _find_missing_names(self, names: Collection[str]) -> tuple[str, ...]:
+        results = await self._check_names(names, None)
+        return tuple(sorted(name for name, result in results.items() if result.ok is False))
 
     def select_given_names(self, migration: Migration) -> Migration:
         """Return the migration with the certificates that were confirmed in advance. Raises InvalidRequest if none."""

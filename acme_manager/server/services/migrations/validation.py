@@ -28,6 +28,11 @@ def clean_host_text(text: str) -> str:
     return "".join(character if character.isprintable() else " " for character in truncated)
 
 
+def clean_host_lines(text: str) -> str:
+    """Like `clean_host_text`, but keep the line breaks."""
+    return "\n".join(map(clean_host_text, truncate_text(text, MAX_MIGRATION_TEXT_CHARACTERS).splitlines()))
+
+
 def normalize_proposal(proposal: HostProposal) -> HostProposal:
     """Return a proposal as it is stored and shown. Raises InvalidRequest."""
     if not proposal.certificates:
@@ -48,6 +53,8 @@ def parse_given_names(lines: Sequence[str]) -> tuple[tuple[str, ...], ...]:
     _check_size(lines, [()] * len(lines), "names")
     name_lists = [split_comma_list(clean_pasted_names(line)) for line in lines]
     _check_size(lines, name_lists, "names")
+    if any(name_lists):  # a spreadsheet saves an empty row as separators
+        name_lists = [names for names in name_lists if names]
     parsed = (_parse_names(names, "names") for names in name_lists)
     return tuple({frozenset(names): names for names in parsed}.values())
 

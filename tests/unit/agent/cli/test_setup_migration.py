@@ -185,6 +185,7 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     configure_postfix(host, host.root / "etc/letsencrypt/live/b.test/fullchain.pem")
     assert host.migrate() == 3
     assert "postconf -e" in host.output
+    assert "need a manual step, which the command will print: postfix" in host.output
     assert (host.server.results["b.test"], host.list_stopped_renewals()) == ("manual_step", {"a.test"})
 
     host.unrouted = {"b.test": "status 403"}

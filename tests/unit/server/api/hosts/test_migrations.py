@@ -59,6 +59,7 @@ async def test_host_gets_only_what_the_person_has_confirmed():
         await host.send("token", 409)
         await host.send("orders", 400, keys=[SHOP])
         await host.decide("confirm", 400, keys=[SHOP], drop_names=[UNFORWARDED])
+        await host.decide("confirm", 400, keys=[SHOP])  # the order would fail
         await host.decide("confirm", keys=[SHOP], drop_names=[DEAD])
         await host.decide("confirm", 409, keys=[BLOG])
         await host.send("orders", 400, keys=[BLOG])
@@ -70,6 +71,8 @@ async def test_host_gets_only_what_the_person_has_confirmed():
         await host.fetch_token()
         assert await host.list_readable() == [SHOP]
         assert (await host.report("migrated", SHOP))["state"] == "finished"
+        await host.send("results", results=[{"key": SHOP, "outcome": "migrated", "detail": "one\x1b\ntwo"}])
+        assert (await host.review())["certificates"][0]["detail"] == "one \ntwo"
         recorded = {(entry["action"], entry["actor"]) for entry in await entries(api)}
         assert recorded >= {
             *((action, "API key") for action in ("host.invite", "host.confirm", "certificate.issue", "token.create")),
