@@ -32,11 +32,14 @@ def may_check_endpoint(token: Token, endpoint: MonitoredEndpoint) -> bool:
         return False
     if token.enrolled_host == endpoint.agent:
         return True
-    if not token.is_limited_to_bindings:
+    token_users = current_services().hosts.token_users
+    if token_users.is_enrolled_host(token.username, endpoint.agent):
+        return False
+    if not token.is_limited_to_bindings:  # a group of hosts can share such a token
         return token.write_access.covers(endpoint.served_name)
     if token.rules.is_enrolled:
         return False
-    is_own_host = current_services().hosts.token_users.is_first_to_claim(token, endpoint.agent)
+    is_own_host = token_users.is_first_to_claim(token, endpoint.agent)
     return is_own_host and _installs_certificate_for(token, endpoint.requested_name)
 
 

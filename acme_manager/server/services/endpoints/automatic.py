@@ -15,7 +15,7 @@ from acme_manager.domain.endpoints.automatic import MonitoredName, build_name_ke
 from acme_manager.domain.endpoints.state import EndpointState
 from acme_manager.server.services.endpoints.name_plan import NamePlan
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import LazyCertificateIndex
 
@@ -30,11 +30,12 @@ class AutomaticEndpointUpdater:
     """Adds and ends automatic endpoints on the leader. A run starts from stored data, so any leader can continue."""
 
     def __init__(
-        self, deps: NodeDeps, registry: EndpointRegistry, reports: HostReportRegistry, check_requested: WakeupEvent
+        self, deps: NodeDeps, registry: EndpointRegistry, token_users: TokenUsers, check_requested: WakeupEvent
     ) -> None:
         self._deps = deps
         self._registry = registry
-        self._reports = reports
+        self._token_users = token_users
+        self._reports = token_users.reports
         self._check_requested = check_requested
         self._by_uid = LazyCertificateIndex(deps.state.certificates, lambda certificate: [certificate.ref.uid])
         self._site_hashes: dict[str, int] = {}  # by host key
@@ -43,7 +44,7 @@ class AutomaticEndpointUpdater:
         self._next_plan_at = -math.inf
         self.over_limit_count = 0
         self.wakeup = WakeupEvent()
-        reports.add_host_listener(self._on_report_changed)
+        self._reports.add_host_listener(self._on_report_changed)
         deps.state.certificates.add_listener(self._on_certificate_changed)
 
     @property
@@ -75,12 +76,16 @@ class AutomaticEndpointUpdater:
         plan = NamePlan()
         async for name in CooperativeIterator(stored.values()):
             plan.keep(name, await self._find_certificate(name))
-        hosts = tuple(self._reports.all_reports().values())
-        deployments = ((host, installed) for host in hosts for installed in host.report.certificates)
-        async for host, installed in CooperativeIterator(deployments):
+        hosts = (
+            (host, self._token_users.get_enrolled_name(host)) for host in tuple(self._reports.all_reports().values())
+        )
+        deployments = (
+            (host, host_name, installed) for host, host_name in hosts for installed in host.report.certificates
+        )
+        async for host, host_name, installed in CooperativeIterator(deployments):
             certificate = self._deps.state.certificates.get(installed.build_certificate_key(host.owner))
             if certificate is not None:
-                plan.add_sites(host.report.host, installed, certificate)
+                plan.add_sites(host_name, installed, certificate)
         plan.finish()
         if plan.over_limit and not self.over_limit_count:
             _log.warning(

@@ -59,11 +59,15 @@ class TokenUsers:
         namesakes = self.reports.reports_of_host(token.username, token.enrolled_host)
         return any(not host.senders for host in namesakes)  # earlier releases recorded no senders
 
+    def is_enrolled_host(self, owner: str, host_name: str) -> bool:
+        """Return True if a machine was enrolled under a name, and its token has not expired."""
+        now = self.deps.clock.now()
+        return any(not has_token_expired(token, now) for token in self._list_tokens_enrolled_as(owner, host_name))
+
     def is_first_to_claim(self, token: Token, host_name: str) -> bool:
-        """Return True if a token has reported under a name, and no other token has a better claim to the name."""
-        claimants = self._list_tokens_enrolled_as(token.username, host_name)
-        for host in self.reports.reports_of_host(token.username, host_name):
-            claimants += self.list_tokens(host)
+        """Return True if a token is the first of the unexpired tokens that have reported under a name."""
+        hosts = self.reports.reports_of_host(token.username, host_name)
+        claimants = [claimant for host in hosts for claimant in self.list_valid_tokens(host)]
         return bool(claimants) and claimants[0].id == token.id
 
     async def list_account_ids(self, token: Token) -> Sequence[str]:
@@ -89,6 +93,11 @@ class TokenUsers:
         """
         tokens = (token for token in self.list_tokens(host) if token.rules.is_enrolled)
         return [token for token in tokens if not (token.id in host.former_senders and self.list_current_reports(token))]
+
+    def get_enrolled_name(self, host: HostReport) -> str:
+        """Return the name under which a row's agent was enrolled; without an enrollment, the reported name."""
+        tokens = self.list_enrolled_tokens(host)
+        return tokens[-1].enrolled_host if tokens else host.report.host
 
     def _list_tokens_enrolled_as(self, owner: str, host_name: str) -> list[Token]:
         """Return the tokens of the machines that were enrolled under a name, whatever name they report."""

@@ -11,7 +11,7 @@ import pytest
 
 from acme_manager.agent.cli import setup_undo
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
-from acme_manager.agent.verification import services, verifier, web_servers
+from acme_manager.agent.verification import evidence_store, services, verifier, web_servers
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.nginx import read_nginx_sites
@@ -155,3 +155,21 @@ async def test_second_nginx_does_not_hide_a_stopped_nginx(web: WebHost) -> None:
     web.served = None
     await web.verify()
     assert "start nginx" in await web.verify(days_later=1)
+
+
+@pytest.mark.parametrize(
+    ("machine_ids", "is_rename"),
+    [(["a", "a"], True), (["", "a", "a"], True), (["a.1", "a.2"], False), (["", ""], False)],
+    ids=["rename", "rename after an upgrade", "shared folder", "no identifier"],
+)
+async def test_evidence_passes_to_a_new_name_only_on_the_same_machine(web, monkeypatch, machine_ids, is_rename) -> None:
+    for machine_id in machine_ids[:-1]:
+        monkeypatch.setattr(evidence_store, "read_machine_id", lambda machine_id=machine_id: machine_id)
+        await web.deploy()
+    monkeypatch.setattr(evidence_store, "read_machine_id", lambda: machine_ids[-1])
+    web.write_sites(tls=["blog"], plain=[NAME])
+    web.served = OTHER_LEAF
+    for host_name in ("renamed", "renamed-again"):
+        monkeypatch.setattr("socket.gethostname", lambda host_name=host_name: host_name)
+        assert (LOST in await web.verify()) == is_rename
+    await web.deploy()

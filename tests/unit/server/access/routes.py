@@ -924,7 +924,7 @@ ENDPOINT_ROUTES = (
     Route("POST /api/v1/endpoints/from-certificate", WRITERS, json=MONITORED_CERTIFICATE),
     Route(
         "GET /api/v1/endpoint-checks",
-        READING_TOKENS,
+        Principal.HOST_TOKEN,
         query={"host": HOST},
         given=harness.given_due_endpoint,
         shows=DOMAIN,
@@ -941,7 +941,7 @@ ENDPOINT_ROUTES = (
             Route("DELETE /api/v1/endpoints/<id>", WRITERS, path="/api/v1/endpoints/{endpoint}"),
             Route(
                 "POST /api/v1/endpoint-checks/<id>",
-                READING_TOKENS,
+                Principal.HOST_TOKEN,
                 path="/api/v1/endpoint-checks/{endpoint}",
                 json={"error": "no answer"},
             ),

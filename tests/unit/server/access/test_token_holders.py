@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from itertools import product
 
 import pytest
 
@@ -84,8 +85,13 @@ async def test_holder_decides_rotation_expiry_removal_and_hand_over(holder, purp
         assert {behavior for behavior, applies in observed.items() if applies} == BEHAVIORS[holder]
 
 
-@pytest.mark.parametrize("holder", [TokenHolder.ENROLLED_AGENT, TokenHolder.MANUAL_AGENT])
-@pytest.mark.parametrize("other_holder", [TokenHolder.ENROLLED_AGENT, TokenHolder.MANUAL_AGENT])
+@pytest.mark.parametrize(
+    ("holder", "other_holder"),
+    [
+        *product([TokenHolder.ENROLLED_AGENT, TokenHolder.MANUAL_AGENT], repeat=2),
+        (TokenHolder.ENROLLED_AGENT, TokenHolder.SCRIPT),
+    ],
+)
 async def test_reported_name_gives_no_access_to_the_endpoints_of_another_host(holder, other_holder):
     async with open_monitor() as monitor:
         await monitor.send("POST", "certificate?owner=alice", CERTIFICATE, status=201)
@@ -101,6 +107,20 @@ async def test_reported_name_gives_no_access_to_the_endpoints_of_another_host(ho
         await monitor.send("POST", path, RESULT, headers=bearer_headers(other_bearer), status=404)
         assert await list_due(monitor, bearer, "web") == [endpoint_id]
         await monitor.send("POST", path, RESULT, headers=bearer_headers(bearer), status=204)
+
+
+@pytest.mark.parametrize("holder", [TokenHolder.MANUAL_AGENT, TokenHolder.SCRIPT])
+async def test_expired_token_leaves_the_endpoints_of_its_host_to_the_next_token(holder):
+    async with open_monitor() as monitor:
+        await monitor.send("POST", "certificate?owner=alice", CERTIFICATE, status=201)
+        endpoint_id = (await monitor.add(agent="web"))["id"]
+        token_id, old_bearer = await create_token(monitor, TokenHolder.ENROLLED_AGENT)
+        await monitor.api.services.access.tokens.extend_token(token_id, "1d")
+        await report_as(monitor, old_bearer, "web")
+        monitor.api.services.clock.at += timedelta(days=2)
+        _, bearer = await create_token(monitor, holder)
+        await report_as(monitor, bearer, "web")
+        assert await list_due(monitor, bearer, "web") == [endpoint_id]
 
 
 async def test_only_an_enrolled_host_checks_names_beyond_its_certificates_also_after_a_rename():

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.common.tls_probe.starttls import TlsUnavailable
 from acme_manager.domain.cluster import formats
 from tests.unit.admin_cli.declarative.site import Site
+from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.endpoints.monitoring import LOOPBACK_CONFIG, SHOP, Monitor, issue_chain, open_monitor
 from tests.unit.server.web.access.helpers import configure_common
@@ -132,6 +133,8 @@ async def test_checks_outlast_the_host_and_a_restart():
         await restarted.check(hours=1)
         assert await restarted.list_alerts() == ["endpoint_rejected"]
         assert await restarted.get_level() == "outage"
+        (alert,) = await monitor.list_notified_alerts("alice")
+        assert "acme-manager endpoint remove" in alert.detail
 
 
 async def test_nothing_counts_before_a_valid_handshake_and_a_cdn_is_valid():
@@ -206,6 +209,17 @@ async def test_host_causes_a_bounded_number_of_checks_for_covered_names(monkeypa
         assert len(await shop.check()) == 12
         assert shop.services.endpoints.automatic.over_limit_count == 4
         await shop.monitor.add("manual.example.test")
+
+
+async def test_enrolled_host_has_one_limit_under_all_its_names(monkeypatch):
+    monkeypatch.setattr("acme_manager.server.services.endpoints.name_plan.MAX_AUTOMATIC_ENDPOINTS_PER_HOST", 2)
+    async with open_shop() as shop:
+        command = await shop.monitor.send("POST", "enrollments?owner=alice", {"name": "shop"}, status=201)
+        body = {"code": command["enrollment_token"], "host": "web0"}
+        shop.token = bearer_headers((await shop.monitor.send("POST", "invitation/host", body, headers={}))["token"])
+        for number in range(3):
+            await shop.report(f"site{number}.{SHOP}:443", host=f"web{number}")
+        assert len(await shop.check()) == 2
 
 
 async def test_checks_follow_the_certificate_and_end_with_its_names():
