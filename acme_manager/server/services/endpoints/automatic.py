@@ -14,6 +14,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.endpoints.automatic import MonitoredName, build_name_key
 from acme_manager.domain.endpoints.state import EndpointState
 from acme_manager.server.services.endpoints.name_plan import NamePlan
+from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -30,12 +31,18 @@ class AutomaticEndpointUpdater:
     """Adds and ends automatic endpoints on the leader. A run starts from stored data, so any leader can continue."""
 
     def __init__(
-        self, deps: NodeDeps, registry: EndpointRegistry, token_users: TokenUsers, check_requested: WakeupEvent
+        self,
+        deps: NodeDeps,
+        registry: EndpointRegistry,
+        token_users: TokenUsers,
+        rechecks: RecheckScheduler,
+        check_requested: WakeupEvent,
     ) -> None:
         self._deps = deps
         self._registry = registry
         self._token_users = token_users
         self._reports = token_users.reports
+        self._rechecks = rechecks
         self._check_requested = check_requested
         self._by_uid = LazyCertificateIndex(deps.state.certificates, lambda certificate: [certificate.ref.uid])
         self._site_hashes: dict[str, int] = {}  # by host key
@@ -140,20 +147,24 @@ class AutomaticEndpointUpdater:
                 self._registry.results.put(successor.key, EndpointState(due_at=now, validated_in=state.validated_in))
 
     def _on_report_changed(self, host_key: str) -> None:
-        """Request a run if a report has other sites. Most reports only repeat the previous report."""
+        """Request a run if a report has other sites, results or tokens. Most reports repeat the previous report."""
         previous_hash = self._site_hashes.pop(host_key, None)
         host = self._reports.all_reports().get(host_key)
         if host is None:
             return
-        self._site_hashes[host_key] = hash(
-            tuple(
-                (installed.build_certificate_key(host.owner), installed.verified_sites, installed.check)
-                for installed in host.report.certificates
-                if installed.verified_sites or (installed.served is not None and installed.served.ok)
-            )
-        )
-        if self._site_hashes[host_key] != previous_hash:
-            self._request_run()
+        results = {}  # by certificate key
+        for installed in host.report.certificates:
+            is_served = installed.served is not None and installed.served.ok
+            if installed.verified_sites or is_served:
+                result = (installed.verified_sites, installed.check, is_served, installed.lacks_chain)
+                results[installed.build_certificate_key(host.owner)] = result
+        self._site_hashes[host_key] = hash((host.senders, *results.items()))
+        if self._site_hashes[host_key] == previous_hash:
+            return
+        self._request_run()
+        for certificate_key in results:
+            if self._rechecks.note_verification(certificate_key):
+                self._check_requested.notify()
 
     def _on_certificate_changed(self, key: str) -> None:
         if self._registry.has_automatic_endpoints(key):

@@ -1,4 +1,4 @@
-"""Schedules an early check of the endpoints whose certificate was revoked, has lost its root, or was renewed."""
+"""Schedules an early check of endpoints after a revocation, the loss of a root, a renewal or a repair on a host."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.trust import EndpointTrustLoader
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+_MIN_REPORT_RECHECK_SECONDS = 60  # limits the checks that a host can cause with changing reports
+
 
 class RecheckScheduler:
     """Makes such an endpoint due once. Only a handshake can tell whether the certificate is still served."""
@@ -22,6 +24,14 @@ class RecheckScheduler:
         self._trust = trust
         self._revoked = RevokedSerials(deps)
         self._scheduled_keys: set[str] = set()
+        self._reported_keys: set[str] = set()
+
+    def note_verification(self, certificate_key: str) -> bool:
+        """Note that a host may have repaired a certificate's automatic endpoints. Return True if a check is due now."""
+        now = self._deps.clock.now().timestamp()
+        failing = self._registry.list_failing_automatic_statuses(certificate_key)
+        self._reported_keys.update(status.endpoint.key for status in failing)
+        return any(status.state.checked_at + _MIN_REPORT_RECHECK_SECONDS <= now for status in failing)
 
     async def schedule_rechecks(self, now: int) -> None:
         """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""
@@ -40,6 +50,17 @@ class RecheckScheduler:
                 self._registry.results.put(key, replace(state, due_at=min(state.due_at, now)))
         self._scheduled_keys = affected_keys
         await self._schedule_after_renewals(now)
+        await self._schedule_after_reports(now)
+
+    async def _schedule_after_reports(self, now: int) -> None:
+        """Make the noted endpoints due. Their last results would otherwise take the place of the host's ended alert."""
+        async for key in CooperativeIterator(tuple(self._reported_keys)):
+            state = self._registry.states.get(key)
+            if state is not None and state.problems:
+                due_at = max(now, state.checked_at + _MIN_REPORT_RECHECK_SECONDS)
+                if due_at < state.due_at:
+                    self._registry.results.put(key, replace(state, due_at=due_at))
+            self._reported_keys.discard(key)
 
     async def _schedule_after_renewals(self, now: int) -> None:
         """Make the endpoints with a problem due, once the agents have had time to deploy a new version."""

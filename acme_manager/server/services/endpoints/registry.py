@@ -189,6 +189,12 @@ class EndpointRegistry:
         statuses = self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now())
         return [status for status in statuses if status.endpoint.is_automatic]
 
+    def list_failing_automatic_statuses(self, certificate_key: str) -> list[EndpointStatus]:
+        """Return those automatic endpoints of a certificate that have a problem."""
+        endpoint_ids = self._problem_ids.intersection(self._ids_by_certificate.get(certificate_key, ()))
+        statuses = self._iter_statuses(endpoint_ids, self._deps.clock.now())
+        return [status for status in statuses if status.endpoint.is_automatic]
+
     def has_automatic_endpoints(self, certificate_key: str) -> bool:
         """Return True if a name of a certificate has an automatic endpoint."""
         return any(status.endpoint.is_automatic for status in self._iter_of_certificate(certificate_key))

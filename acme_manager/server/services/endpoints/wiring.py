@@ -51,9 +51,10 @@ def build_endpoint_services(
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
     recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates, token_users.reports)
-    checker = EndpointChecker(deps, registry, recorder, budget, RecheckScheduler(deps, registry, trust), discovery)
+    rechecks = RecheckScheduler(deps, registry, trust)
+    checker = EndpointChecker(deps, registry, recorder, budget, rechecks, discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
-    automatic = AutomaticEndpointUpdater(deps, registry, token_users, checker.wakeup)
+    automatic = AutomaticEndpointUpdater(deps, registry, token_users, rechecks, checker.wakeup)
     confirmations = AddressConfirmations(deps, registry, checker)
     deps.context.registry.register(EndpointMetrics(registry, automatic))
     tasks.on_leader.add_periodic_worker(

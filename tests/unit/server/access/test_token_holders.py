@@ -115,8 +115,8 @@ async def test_expired_token_leaves_the_endpoints_of_its_host_to_the_next_token(
         await monitor.send("POST", "certificate?owner=alice", CERTIFICATE, status=201)
         endpoint_id = (await monitor.add(agent="web"))["id"]
         token_id, old_bearer = await create_token(monitor, TokenHolder.ENROLLED_AGENT)
-        await monitor.api.services.access.tokens.extend_token(token_id, "1d")
         await report_as(monitor, old_bearer, "web")
+        await monitor.send("PUT", "token", {"id": token_id, "duration": "1d"})
         monitor.api.services.clock.at += timedelta(days=2)
         _, bearer = await create_token(monitor, holder)
         await report_as(monitor, bearer, "web")

@@ -179,6 +179,21 @@ async def test_fault_that_the_host_reports_is_one_alert_and_one_row(fault):
         assert list(await shop.list_rows()) == ["web1"]
 
 
+async def test_repair_on_the_host_repeats_the_check_at_most_once_a_minute():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        healthy_servers = shop.monitor.network.servers
+        shop.serve(issue_chain("other.example.test"))
+        await shop.report(HTTPS, served={"ok": False, "why": "wrong certificate"})
+        await shop.check(hours=1)
+        shop.monitor.network.servers = healthy_servers
+        await shop.report(HTTPS)
+        assert (await shop.check(seconds=30))[HTTPS]["health"]["level"] == "outage"
+        await shop.check(seconds=30)
+        assert (await shop.list_alerts(), await shop.get_level()) == ([], "healthy")
+
+
 @pytest.mark.parametrize(("errno", "is_outage"), [(socket.EAI_NONAME, False), (socket.EAI_AGAIN, True)])
 async def test_name_that_has_left_dns_is_no_outage(errno, is_outage):
     async with open_shop() as shop:
