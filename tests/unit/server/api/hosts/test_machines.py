@@ -139,6 +139,19 @@ async def test_clone_gets_its_own_token_before_its_first_report(name, machine_id
         assert await list_alert_titles(original.api) == []
 
 
+async def test_install_command_during_a_rename_leaves_an_old_row_that_can_be_removed():
+    async with open_original() as (original, _):
+        renamed = attrs.evolve(original, host="shop")
+        await renamed.report()
+        await renamed.install()
+        await renamed.report()
+        response = await original.api.client.delete("/api/v1/hosts/alice/web?revoke_tokens=true", headers=ADMIN)
+        assert response.status_code == 204
+        assert await list_hosts(original.api) == {"shop": "ok"}
+        await renamed.report()
+        await original.report(status=401)
+
+
 async def test_rebuilds_rollbacks_and_runs_without_root_keep_one_row():
     without_uuid = derive_machine_id("system", "")
     restarts = [derive_machine_id(str(number), "") for number in range(15)]
