@@ -918,7 +918,7 @@ ENDPOINT_ROUTES = (
         given=harness.given_name_on_lan,
     ),
     Route("POST /api/v1/endpoints/import", WRITERS, json=ADDRESS_LIST),
-    Route("GET /ui/endpoints-import", EDITORS),
+    Route("GET /ui/endpoints-import", ADMINISTRATOR | MEMBERS | WRITING_TOKENS),
     Route("POST /ui/endpoints-import", EDITORS, form=ADDRESS_LIST | {"confirmed": "on"}),
     Route("POST /api/v1/endpoints", WRITERS, json=NEW_ENDPOINT),
     Route("POST /api/v1/endpoints/from-certificate", WRITERS, json=MONITORED_CERTIFICATE),
