@@ -116,10 +116,13 @@ async def _read_rows(viewer: Viewer, owner: str, params: ImportEndpointsParams) 
             row.endpoint = replace(
                 endpoint, starttls=endpoint.starttls or STARTTLS_PROTOCOL_BY_PORT.get(endpoint.port, "")
             )
-            registry.require_access(endpoint, viewer.write_access)
-        except (InvalidRequest, AccessDenied) as error:
+        except InvalidRequest as error:
             row.skipped = str(error)
             continue
+        try:
+            registry.require_access(endpoint, viewer.write_access)
+        except AccessDenied as error:
+            raise AccessDenied(f"line {listed.line}, {endpoint.address}: {error}") from error
         if registry.endpoints.get(endpoint.key) is not None:
             row.skipped = "already monitored"
         elif endpoint.key in first_lines:
