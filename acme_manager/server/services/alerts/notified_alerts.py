@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
+from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.server.services.alerts.compatibility import list_notification_parts
 from acme_manager.server.services.alerts.grouping import CertificateCase
@@ -53,20 +54,28 @@ async def select_notified_alerts(
     A problem that was sent or silenced before its cause was known, as by an earlier release, stays apart from the
     cause. So the problem is neither reported as resolved, nor sent again as part of the cause. If both become
     worse together, they share a notification, unless the receiver has opened separate `incidents` for them.
+    An automatic endpoint stays with its cause while other endpoints keep the sent alert open.
     """
+    reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
+    keys_of_roots = {
+        problem.notification_key
+        async for problem in CooperativeIterator(await problems.list_candidates(reader))
+        if not problem.caused_by
+    }
 
     def is_notified(problem: Problem) -> bool:
         awaits_retry = any(member.awaits_retry for member in (problem, *problems.list_causes(problem)))
         return problem.needs_person and (not awaits_retry or problem.notification_key in sent_keys)
 
     def stands_alone(problem: Problem) -> bool:
-        if problem.notification_key in sent_keys:
+        is_automatic = isinstance(problem.facts, EndpointStatus) and problem.facts.endpoint.is_automatic
+        is_key_of_others = is_automatic and problem.notification_key in keys_of_roots
+        if problem.notification_key in sent_keys and not is_key_of_others:
             return True
         subjects = problems.iter_silence_subjects([replace(problem, caused_by="")]) if silences else ()
         return find_covering_silence(subjects, silences) is not None
 
     notified = NotifiedAlerts({}, set(), set(), set(), {})
-    reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
     alerts_by_key = defaultdict[str, list[ActiveAlert]](list)
     async for alert in CooperativeIterator(await problems.build_alerts(reader, stands_alone)):
         if any(map(is_notified, alert.problems)):

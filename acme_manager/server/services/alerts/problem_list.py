@@ -71,7 +71,7 @@ class ProblemList:
         roots = defaultdict[_AlertKey, list[Problem]](list)
         consequences = defaultdict[_AlertKey, list[Problem]](list)
         of_foreign_causes = defaultdict[_AlertKey, list[Problem]](list)
-        async for problem in CooperativeIterator(await self._list_candidates(reader)):
+        async for problem in CooperativeIterator(await self.list_candidates(reader)):
             if not can_see(reader, problem.subject):
                 continue
             causes = self.list_causes(problem) if problem.caused_by else ()
@@ -98,7 +98,7 @@ class ProblemList:
         alerts = [ActiveAlert(roots=group, reader=reader, at=self.at) for group in groups.values()]
         return sorted(alerts, key=lambda alert: (len(self.list_causes(alert.roots[0])), alert.severity.rank))
 
-    async def _list_candidates(self, reader: Reader) -> Sequence[Problem]:
+    async def list_candidates(self, reader: Reader) -> Sequence[Problem]:
         """Return all problems, or for a receiver of certain owners only the problems of these owners."""
         if reader.owner_filter is None or not reader.is_receiver:
             return self.problems

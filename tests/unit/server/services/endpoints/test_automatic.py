@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.common.tls_probe.starttls import TlsUnavailable
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.alerts.notified_alerts import select_notified_alerts
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.api.socket_server import serving
@@ -177,6 +178,27 @@ async def test_fault_that_the_host_reports_is_one_alert_and_one_row(fault):
         assert (await shop.check_repeatedly())[HTTPS]["health"]["reasons"]
         assert await shop.list_alerts() == ["host"]
         assert list(await shop.list_rows()) == ["web1"]
+
+
+async def test_fault_of_a_host_does_not_join_the_sent_alert_of_another_endpoint():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        manual = await shop.monitor.add("partner.example.test")
+        shop.serve(REFUSED)
+        await shop.report(served={"ok": False, "why": "stopped"})
+        await shop.check_repeatedly()
+        sent_key = "endpoint_unreachable alice"
+
+        async def select_alerts():
+            problems = await shop.services.alerts.collector.list_all_problems()
+            return (await select_notified_alerts(problems, "alice".__eq__, {sent_key})).alerts
+
+        alerts = await select_alerts()
+        assert HTTPS not in alerts[sent_key].detail
+        assert len({alert.cause for alert in alerts.values()}) == 2
+        await shop.monitor.send("DELETE", f"endpoints/{manual['id']}", status=204)
+        assert HTTPS in (await select_alerts())[sent_key].detail, "the sent alert must not count as resolved"
 
 
 async def test_repair_on_the_host_repeats_the_check_at_most_once_a_minute():
