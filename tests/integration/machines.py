@@ -33,6 +33,7 @@ class Machine:
     """A container with its own host name, address and files."""
 
     name: str
+    address: str
     _container: DebianContainer
     _variables: dict[str, str] = attrs.field(factory=lambda: {"HOME": "/root"})
 
@@ -94,7 +95,7 @@ def boot_machine(folder: Path, place: Place, hosts_lines: str = "") -> Iterator[
         f"--network-namespace-path=/proc/{os.getpid()}/fd/{place.namespace}",
     ]
     with booted_machine(new_folder(folder, place.name), "systemd-nspawn", nspawn_options=options) as container:
-        machine = Machine(place.name, container)
+        machine = Machine(place.name, place.address, container)
         machine.run(f"hostname {place.name}; systemctl stop '*.timer'")
         machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")
         machine.run(_INSTALL_SCRIPT)
