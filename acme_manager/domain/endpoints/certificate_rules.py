@@ -18,6 +18,8 @@ from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
 
 _MAX_DEPLOYMENT_PERIOD = timedelta(days=1)
+_MIN_SHORTENED_DEPLOYMENT_PERIOD = timedelta(hours=12)
+_WARNING_LEAD_TIME = timedelta(weeks=1, hours=4)  # a week, and time for the next check and the receiver's delay
 _NAME_CODES = frozenset({VerdictCode.WRONG_NAME, VerdictCode.COMMON_NAME_ONLY})
 _INVALID_CODES = _NAME_CODES | {VerdictCode.REVOKED, VerdictCode.INVALID, VerdictCode.CHAIN_INVALID}
 _TRUST_CODES = frozenset(
@@ -150,7 +152,7 @@ def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProbl
         return  # several ACME clients can share a record, and each client renews its own certificate
     expiry = served.verdict.not_after
     issued_at = from_unix_milliseconds(record.issued_at)
-    if now < issued_at + min(_MAX_DEPLOYMENT_PERIOD, (expiry - issued_at) / 2):
+    if now < issued_at + _compute_deployment_period(expiry - issued_at):
         return
     relation = "an earlier version of" if served.managed else "not"
     yield EndpointProblem(
@@ -159,6 +161,18 @@ def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProbl
         outage_at=int(expiry.timestamp()),
         certificate=record.key,
     )
+
+
+def _compute_deployment_period(time_left: timedelta) -> timedelta:
+    """Return how long an earlier version may be served, given the time from the renewal to that version's expiry.
+
+    The period is a little shorter if that leaves a week of warning: the private CA's default certificates can be
+    renewed as late as eight days before their expiry.
+    """
+    period = time_left - _WARNING_LEAD_TIME
+    if period < _MIN_SHORTENED_DEPLOYMENT_PERIOD:
+        period = time_left / 2
+    return min(period, _MAX_DEPLOYMENT_PERIOD)
 
 
 def _get_record_key(served: ServedChain) -> str:

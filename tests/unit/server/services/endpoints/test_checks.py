@@ -267,6 +267,20 @@ async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() 
         assert await get_certificate_level(monitor) == "healthy"
 
 
+@pytest.mark.parametrize(("days_left", "deployment_hours"), [(20, 24), (8, 20), (7.25, 24), (1, 12)])
+async def test_outdated_certificate_is_reported_a_week_before_expiry_if_possible(days_left, deployment_hours) -> None:
+    async with open_monitor() as monitor:
+        request = {"name": "shop", "domain": SHOP, "issuer": "test"}
+        await monitor.send("POST", "certificate", request, status=201, headers=monitor.api.token())
+        expiry = monitor.api.services.clock.now() + timedelta(days=days_left)
+        monitor.network.servers["127.0.0.1"] = issue_chain(end=expiry)
+        await monitor.add(certificate="alice/shop")
+        _, codes = await monitor.run_checks(hours=deployment_hours - 0.5)
+        assert "endpoint_outdated" not in codes
+        _, codes = await monitor.run_checks(hours=1)
+        assert "endpoint_outdated" in codes
+
+
 async def test_endpoint_is_at_risk_without_its_expected_certificate() -> None:
     async with open_monitor() as monitor:
         token = monitor.api.token()
