@@ -15,7 +15,7 @@ from acme_manager.agent.cli.migration_services import set_up_services
 from acme_manager.agent.cli.setup_dialogue import describe_comparison, print_lines
 from acme_manager.agent.cli.setup_install import build_undo_record
 from acme_manager.agent.cli.setup_session import install_certificate_files, require_installed
-from acme_manager.agent.setup.agent_files import record_changes_for_undo, record_edits_for_undo
+from acme_manager.agent.setup.agent_files import AgentInstallation, record_changes_for_undo, record_edits_for_undo
 from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
@@ -26,7 +26,7 @@ from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.agent.setup.name_results import list_name_results
-from acme_manager.agent.setup.plan import HostSetupPlan, render_agent_configs
+from acme_manager.agent.setup.plan import HostSetupPlan, describe_displaced_file, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
@@ -96,6 +96,9 @@ class MigrationRun:
         for certificate in migration.pending:
             if certificate.candidate.targets or not certificate.candidate.web_servers:
                 _run_step(self._set_up_services, [certificate])
+            warning = self._routes.explain_blocked_old_client(certificate)
+            if warning:
+                certificate.fail(f"{warning}\n{certificate.detail}")
         with defer_interruption() as interruption:
             self._start_agent()
             self._routes.remove_abandoned(interruption)
@@ -152,7 +155,7 @@ class MigrationRun:
             self._migration.save(self._places)
             raise
         for certificate, plans in site_plans.items():
-            certificate.detail = "\n".join(_describe_sites(certificate, plans, comparison))
+            certificate.detail = "\n".join(_describe_sites(self._places, certificate, plans, comparison))
         return list(describe_comparison(comparison))
 
     def _apply_site_plans(self, site_plans: SitePlans, config: str, interruption: Interruption) -> ComparisonResult:
@@ -245,13 +248,18 @@ def _list_renewals(certificates: Sequence[MigratedCertificate]) -> Sequence[Clie
 
 
 def _describe_sites(
-    certificate: MigratedCertificate, plans: Sequence[HostSetupPlan], comparison: ComparisonResult
+    places: AgentInstallation,
+    certificate: MigratedCertificate,
+    plans: Sequence[HostSetupPlan],
+    comparison: ComparisonResult,
 ) -> Iterator[str]:
     for plan in plans:
         yield from (
             str(result).strip() for result in list_name_results(plan, comparison.confirmed) if not result.reason
         )
         yield from plan.change.warnings
+        for file in plan.displaced_files:
+            yield describe_displaced_file(file, get_web_server_name(plan.server), places.load_config(pull_only=True))
     for name in certificate.candidate.names:
         if name not in certificate.selection.names:
             yield f"{name}: dropped from the certificate. You can remove the name from its site."

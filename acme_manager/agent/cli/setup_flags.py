@@ -59,7 +59,11 @@ class SetupFlags:
     retry: bool = flag(
         "retry", False, "Continue the most recent setup or migration that is unfinished. Needs no enrollment token."
     )
-    force: bool = flag("force", False, "With -undo: go back even to a certificate that clients reject.")
+    force: bool = flag(
+        "force",
+        False,
+        "With -undo: go back even to a certificate that clients reject, or while a service reads migrated files.",
+    )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
     undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
     dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
 import trio
 
@@ -27,7 +28,12 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
-from acme_manager.agent.setup.migration.undo import describe_migration_undo, undo_migrations
+from acme_manager.agent.setup.migration.undo import (
+    describe_migration,
+    describe_migration_undo,
+    require_unused_exports,
+    undo_migrations,
+)
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -70,10 +76,12 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
     keeps_config = places.config.exists() and not deletes_config
     uninstalls = not earlier_setups and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
-    _print_undo_plan(selected_setups, agent_files, uninstalls=uninstalls)
+    _print_undo_plan(places, selected_setups, agent_files, uninstalls=uninstalls)
     print_lines(_warn_about_restored_passwords(places, agent_files or {}))
     print_lines(web_server_undo.summary)
     print_lines(describe_migration_undo(places, selected_setups))
+    removed_folders = _list_removed_export_folders(places, agent_files or {})
+    require_unused_exports(places, selected_setups, removed_folders, force=flags.force)
     if flags.dry_run:
         print("Nothing was changed.")
         return 0
@@ -200,10 +208,14 @@ def _revert_agent(
 
 
 def _print_undo_plan(
-    setups: Sequence[UndoableHostSetup], agent_files: Mapping[Path, str | None] | None, *, uninstalls: bool
+    places: AgentInstallation,
+    setups: Sequence[UndoableHostSetup],
+    agent_files: Mapping[Path, str | None] | None,
+    *,
+    uninstalls: bool,
 ) -> None:
     print()
-    for description in dict.fromkeys(map(_describe_setup, setups)):
+    for description in dict.fromkeys(_describe_setup(places, setup) for setup in setups):
         print(f"This undoes {description}")
     print("Your own later edits to the files are kept.")
     if agent_files is None:
@@ -224,8 +236,7 @@ def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mappi
     config = _load_valid_config(places)
     if not (restored_text and config):
         return
-    entries = filter(None, (load_yaml_text(restored_text) or {}).get("certificate") or ())
-    exports = (export for entry in entries for export in entry.get("exports") or () if export)
+    exports = _read_exports(restored_text)
     passwords = {str(Path(export["folder"])): str(export.get("format_password") or "") for export in exports}
     for service in list_local_services(config):
         if service.key in passwords and passwords[service.key] != service.settings.format_password:
@@ -236,9 +247,22 @@ def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mappi
             )
 
 
-def _describe_setup(setup: UndoableHostSetup) -> str:
+def _read_exports(config_text: str) -> Sequence[Mapping[str, Any]]:
+    entries = filter(None, (load_yaml_text(config_text) or {}).get("certificate") or ())
+    return [export for entry in entries for export in entry.get("exports") or () if export]
+
+
+def _list_removed_export_folders(places: AgentInstallation, agent_files: Mapping[Path, str | None]) -> set[Path]:
+    config = _load_valid_config(places)
+    if config is None or places.config not in agent_files:
+        return set()
+    remaining = {Path(export["folder"]) for export in _read_exports(agent_files[places.config] or "")}
+    return _list_export_folders(config) - remaining
+
+
+def _describe_setup(places: AgentInstallation, setup: UndoableHostSetup) -> str:
     if setup.metadata.migration:
-        return "the migration of this host"
+        return describe_migration(places, setup)
     return setup.metadata.description or f"the setup for {setup.metadata.name}"
 
 
@@ -288,10 +312,12 @@ def _print_undo_summary(
         agent_status = "The agent is stopped." if places.has_systemd_service else "Stop the agent or its cron job."
         print(
             f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
-            f"{places.get_certificate_dir()} if nothing uses them.\nRevoke its token on the Hosts page of the web UI."
+            f"{places.get_certificate_dir()} if nothing uses them.\n"
+            "Revoke its token on the Hosts page of the web UI, if that page still lists this host."
         )
     if earlier_setups and (earlier_setups[0].metadata.description or earlier_setups[0].metadata.migration):
-        print(f"Running this command again would undo {_describe_setup(earlier_setups[0])}")
+        print(f"Running this command again would undo {_describe_setup(places, earlier_setups[0])}")
+        print(f"To undo every setup, run `{_UNDO_ALL_COMMAND}`.")
     elif earlier_setups:
         print(
             "Only the most recent setup was undone. This host is still set up for the certificate "

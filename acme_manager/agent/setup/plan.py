@@ -122,7 +122,7 @@ def plan_host_setup(
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
-        *(_describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
+        *(describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
     ]
     if is_superseded_hook(enrolled.hook, server):
         notes.append(f"The certificate's reload command changes: {enrolled.hook} -> {hook}")
@@ -159,7 +159,7 @@ def _build_entry(plan: HostSetupPlan, **settings: str) -> Mapping[str, Any]:
     return {**plan.settings, **{name: value for name, value in settings.items() if value}}
 
 
-def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
+def describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
     """Return advice about a certificate that the web server no longer needs, but other services may."""
     sentences = [f"{file} is no longer served by {server_name}. The agent keeps that file up to date."]
     for service in list_local_services(config):

@@ -25,6 +25,7 @@ SEARCH_TIMED_OUT = f"the search in {_CONFIG_ROOT} for services that use its file
 _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
 _CERTIFICATE_EXTENSIONS = (b".pem", b".crt", b".cer")
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
+_STOPPED_CERTBOT_RENEWAL = re.compile(rb"^autorenew = False", re.MULTILINE)
 _RESCAN_INTERVAL_SECONDS = 3600.0
 _MAX_CONFIG_FILE_BYTES = 1 << 20  # manually written files are smaller
 _SEARCH_TIMEOUT_SECONDS = 10.0
@@ -118,18 +119,22 @@ def _get_first_word(name: str) -> str:
 class UnmanagedCertificateScanner:
     """Finds the unmanaged certificates that service configurations refer to.
 
-    Configurations are searched once an hour. The certificate files are read again as soon as one of them changes.
+    Configurations are searched once an hour, and when certbot's renewals change. The certificate files are read again
+    as soon as one of them changes.
     """
 
     def __init__(self) -> None:
         self._referenced_paths = set[Path]()
         self._next_scan_at = -math.inf
+        self._renewals_version: object = None
         self._file_versions: object = None
         self._leaves_by_path: Mapping[str, LeafCertificate] = {}
 
     def scan_config_files(self, managed_folder: Path | None) -> Mapping[str, LeafCertificate]:
         """Return the unmanaged certificates by path, without those below `managed_folder`."""
-        if time.monotonic() >= self._next_scan_at:
+        renewals_version = get_file_fingerprints(_CONFIG_ROOT / "letsencrypt/renewal")
+        if time.monotonic() >= self._next_scan_at or renewals_version != self._renewals_version:
+            self._renewals_version = renewals_version
             self._referenced_paths = set(_find_referenced_certificate_files())
             self._next_scan_at = time.monotonic() + _RESCAN_INTERVAL_SECONDS
         paths = sorted(path for path in self._referenced_paths if managed_folder not in path.parents)
@@ -143,6 +148,8 @@ class UnmanagedCertificateScanner:
 def _find_referenced_certificate_files() -> Iterator[Path]:
     for config_file in _list_config_files(_CONFIG_ROOT):
         text = read_small_file_or_empty(config_file)
+        if config_file.parent.name == "renewal" and _STOPPED_CERTBOT_RENEWAL.search(text):
+            continue  # a migration keeps these files only for an undo
         if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
             yield from (
                 Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))

@@ -135,8 +135,12 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
 
 
 async def undo(machine: Machine) -> None:
-    manual_steps = REMOVE_MAIL_LINES if machine.name == "mail" else ""
-    await run_on(machine, f"{manual_steps}\nacme-manager-client setup -undo -yes")
+    command = "acme-manager-client setup -undo -yes"
+    if machine.name == "mail":
+        refusal = await run_on(machine, f"{command} 2>&1", exit_code=1)
+        assert "/etc/dovecot/local.conf" in refusal
+        await run_on(machine, REMOVE_MAIL_LINES)
+    await run_on(machine, command)
 
 
 def list_certbot_renewals(*machines: Machine) -> Collection[str]:

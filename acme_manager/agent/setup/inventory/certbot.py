@@ -97,6 +97,7 @@ def _read_certificate(renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         is_renewed=is_autorenew_enabled(renewal_file),
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
+        has_own_listener=settings.get("authenticator") == "standalone",
         webroots=_list_webroots(settings) if settings.get("authenticator") == "webroot" else (),
     )
 

@@ -110,14 +110,16 @@ def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trus
     names = sorted(LeafCertificate.from_certificate(leaf).names, key=lambda name: (name not in main_names, name))
     key_type = encryption_to_key_type(describe_public_key(leaf.public_key()))
     reasons = (_find_skip_reason(survey.read_chain(used.file), used.renewal, trust) for used in group)
+    users = survey.list_users(reference for used in group for reference in used.references)
+    script_reason = SkipReason.SCRIPT if any(user.is_script for user in users) else None
     return Candidate(
         names=_select_valid_names(names, IdentifierType.DNS, IdentifierType.IP),
-        users=survey.list_users(reference for used in group for reference in used.references),
+        users=users,
         key_type=key_type if key_type.upper() in KeyType.__members__ else "",
         file=str(group[0].file),
         is_trusted=any(_has_trusted_root(survey.read_chain(used.file), trust) for used in group),
         renewals=renewals,
-        reason=next(filter(None, reasons), None),
+        reason=next(filter(None, reasons), script_reason),
     )
 
 

@@ -43,6 +43,7 @@ def read_certificates(
                 scripts=list_hook_programs(hooks),
                 jobs=list(dict.fromkeys(job.description for job in own_jobs)),
                 needs_port_80=any(map(_listens_on_port_80, own_jobs)),
+                has_own_listener=any(map(_has_own_listener, own_jobs)),
                 webroots=[folder for job in own_jobs for folder in job.list_values("--http.webroot")],
             )
 
@@ -53,7 +54,11 @@ def _may_renew(job: ScheduledJob, name: str) -> bool:
     return not domains or name in domains or any("$" in domain for domain in domains)
 
 
+def _has_own_listener(job: ScheduledJob) -> bool:
+    return bool(job.list_values("--http")) and not job.list_values(*_OTHER_HTTP_PROVIDERS)
+
+
 def _listens_on_port_80(job: ScheduledJob) -> bool:
-    if not job.list_values("--http") or job.list_values(*_OTHER_HTTP_PROVIDERS):
+    if not _has_own_listener(job):
         return False
     return any(address.endswith(":80") for address in job.list_values("--http.port") or [":80"])

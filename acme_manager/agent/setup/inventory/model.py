@@ -19,6 +19,7 @@ class SkipReason(enum.StrEnum):
     PURCHASED = "purchased"
     PRIVATE = "private"
     HOOK = "hook"
+    SCRIPT = "script"
 
 
 class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +37,7 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     jobs: Sequence[str] = ()  # such as "the cron job in /etc/cron.d/lego"
     is_renewed: bool = True
     needs_port_80: bool = False  # the client listens there during a renewal
+    has_own_listener: bool = False  # on any port, to which a web server may forward the challenges
     webroots: Sequence[str] = ()  # the folders below which the client writes its HTTP-01 responses
 
     def __str__(self) -> str:
@@ -43,12 +45,17 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FileUser(msgspec.Struct, frozen=True, kw_only=True):
-    """A service that is configured with a certificate's files. Either `web_server` or `target` is set."""
+    """A service or script that names a certificate's files. A service has either `web_server` or `target`."""
 
     service: str
     location: str  # usually a configuration file
     web_server: str = ""  # a key of WEB_SERVERS, if a site has the certificate
     target: str = ""  # the ID of the catalogue's target for this service
+
+    @property
+    def is_script(self) -> bool:
+        """Whether this is a cron job or an administrator's script, whose purpose only a person knows."""
+        return not (self.web_server or self.target)
 
     def __str__(self) -> str:
         return f"{self.service} ({self.location})"

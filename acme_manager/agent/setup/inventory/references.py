@@ -17,7 +17,8 @@ from acme_manager.agent.verification.listeners import TcpListener, find_tcp_list
 from acme_manager.agent.verification.service_config import is_ignored_config_name
 
 SEARCH_TIMEOUT_SECONDS = 60.0
-_CONFIG_FOLDERS = ("etc", "usr/local/etc", "usr/local/bin", "usr/local/sbin", "var/spool/cron")
+_SCRIPT_FOLDERS = ("usr/local/bin", "usr/local/sbin", "var/spool/cron")
+_CONFIG_FOLDERS = ("etc", "usr/local/etc", *_SCRIPT_FOLDERS)
 _APPLICATION_FOLDERS = ("opt", "srv")  # these can be huge, so only some files are read
 _MAX_APPLICATION_DEPTH = 2
 _APPLICATION_SUFFIXES = (".cfg", ".conf", ".env", ".ini", ".properties", ".sh", ".toml", ".xml", ".yaml", ".yml")
@@ -76,7 +77,8 @@ def _search_files(root: Path) -> Iterator[PathReference]:
         for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
             folder_name = file.relative_to(root / name).parts[0]
             service = file.name if folder_name.startswith(("systemd", "default", "sysconfig", "cron")) else folder_name
-            user = _build_user(service, str(file))
+            is_script = name in _SCRIPT_FOLDERS or folder_name.startswith(("cron.", "crontab"))
+            user = FileUser(service=service, location=str(file)) if is_script else _build_user(service, str(file))
             if not file.name.endswith(_CERTIFICATE_SUFFIXES):
                 yield from _find_paths(mail_settings.get(file, read_settings_text(file)), user)
             elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises

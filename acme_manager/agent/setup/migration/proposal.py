@@ -21,6 +21,7 @@ _SKIP_REASONS = {
     SkipReason.PURCHASED: "no ACME client renews the certificate, which may be purchased",
     SkipReason.PRIVATE: "the certificate is self-signed, or from a private CA",
     SkipReason.HOOK: "the renewal runs a hook, which would stop",
+    SkipReason.SCRIPT: "a script or cron job names the files, and would keep using the old certificate",
 }
 
 

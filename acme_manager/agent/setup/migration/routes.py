@@ -22,6 +22,7 @@ from acme_manager.agent.setup.challenges.routes import (
     plan_routes,
 )
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import list_port_80_certificates
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations
@@ -103,6 +104,25 @@ class MigrationRoutes:
         replaced_files = {renewal.file for certificate in active for renewal in certificate.candidate.renewals}
         competing = list_port_80_certificates(self.host.places)
         return _describe_port_80_conflict([other for other in competing if other.file not in replaced_files])
+
+    def explain_blocked_old_client(self, certificate: MigratedCertificate) -> str:
+        """Return a warning if the route takes the challenges of a client whose files are still in use."""
+        blocked_files = {
+            renewal.file
+            for renewal in certificate.candidate.renewals
+            if certificate.route_server == "haproxy" or (certificate.route_server and renewal.has_own_listener)
+        }
+        if not blocked_files or all(user.web_server for user in certificate.candidate.users):
+            return ""
+        for candidate in take_inventory(self.host.places).candidates:
+            for renewal in candidate.renewals:
+                if renewal.file in blocked_files:
+                    return (
+                        f"Warning: {renewal} can no longer be renewed with HTTP-01, because its challenges now go to "
+                        f"the relay. Before it expires, change {', '.join(map(str, candidate.users))}, or undo the "
+                        "migration."
+                    )
+        return ""
 
     def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
         migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}

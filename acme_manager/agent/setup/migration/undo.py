@@ -2,17 +2,41 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
+from acme_manager.agent.setup.inventory.references import search_references
+from acme_manager.agent.setup.inventory.survey import is_below_any
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.removal import reclaim_from_old_clients
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import Migration, load_migrations
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+_GENERAL_REVERT_INSTRUCTION = "Restore the previous paths, and reload the service."
+_REVERT_INSTRUCTIONS = {  # for the lines that the target `mail` prints
+    "postfix": (
+        "If smtpd_tls_cert_file still names the old certificate, run `postconf -X smtpd_tls_chain_files`. Otherwise "
+        "restore the previous paths. Then run `postfix reload`."
+    ),
+    "dovecot": "Remove the lines that you added there, or restore their previous paths. Then run `doveadm reload`.",
+}
+
+
+def describe_migration(places: AgentInstallation, setup: UndoableHostSetup) -> str:
+    """Return a phrase that tells a setup's migration from the other migrations of this host."""
+    names = [
+        certificate.name
+        for migration in _list_migrations(places, [setup])
+        for certificate in migration.certificates.values()
+    ]
+    return f"the migration of {format_truncated_name_list(names or [setup.metadata.name])}"
 
 
 def describe_migration_undo(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Iterator[str]:
@@ -27,11 +51,40 @@ def describe_migration_undo(places: AgentInstallation, setups: Sequence[Undoable
         yield "The challenge routes are removed, and the relay is stopped unless other certificates need it."
     if certificates:
         yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
+    modules = sorted({module for setup in setups if setup.metadata.migration for module in setup.metadata.modules})
+    if modules:
+        yield f"Apache may keep the modules {', '.join(modules)}. If no site needs them, disable them with a2dismod."
     for certificate in certificates:
         for user in certificate.candidate.users:
             if user.target and certificate.is_in_use:
                 old_file = certificate.candidate.file or "its previous certificate"
-                yield f"Warning: if you have pointed {user} to the agent's files, point it back to {old_file}."
+                yield f"After the undo, {user.service} must use {old_file} again."
+
+
+def require_unused_exports(
+    places: AgentInstallation, setups: Sequence[UndoableHostSetup], folders: Collection[Path], *, force: bool
+) -> None:
+    """Raise Conflict if a service reads these folders, which nothing renews or monitors after a migration's undo."""
+    if force or not (folders and _list_migrations(places, setups)):
+        return
+    references, _ = search_references(places.path.absolute())
+    real_folders = [os.path.realpath(folder) for folder in folders]
+    readers = {
+        reference.user: reference.path
+        for reference in references
+        if is_below_any(reference.real_path, real_folders)
+        and not Path(reference.user.location).is_relative_to(places.config.parent.absolute())
+    }
+    if not readers:
+        return
+    lines = ["nothing was changed, because these services read files that would no longer be renewed:"]
+    for user, path in readers.items():
+        lines.append(f"  {user} reads {path}. {_REVERT_INSTRUCTIONS.get(user.service, _GENERAL_REVERT_INSTRUCTION)}")
+    lines.append(
+        "Then run this command again. If the old certificate has expired, add -force instead, and renew that "
+        "certificate before you switch the services"
+    )
+    raise Conflict("\n".join(lines))
 
 
 def undo_migrations(

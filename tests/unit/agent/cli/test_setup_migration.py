@@ -224,8 +224,31 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
     configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
     assert (host.setup("-retry"), host.list_sockets()) == ((3, []) if has_other_certificate else (0, ["PUBLIC"]))
     assert ("port 80 stays free for certbot's certificate other.test" in host.output) == has_other_certificate
+    files = host.read_files()
+    assert (host.setup("-undo", "-yes"), host.read_files()) == (1, files), "Postfix still reads the agent's files"
+    assert "postconf -X smtpd_tls_chain_files" in host.output
+    configure_postfix(host, host.root / "etc/letsencrypt/live/mail.test/fullchain.pem")
     assert (host.setup("-undo", "-yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
-    assert "point it back" in host.output
+
+
+def test_script_gets_no_key_and_keeps_certbot_renewing(host):
+    write(host.root, {"etc/cron.d/copy": f"@daily root rsync -L {host.root}/etc/letsencrypt/live/b.test/ nas:\n"})
+    assert (host.migrate(), host.list_stopped_renewals()) == (0, {"a.test"})
+    assert "Not selected by default: a script" in host.output
+    assert "exports" not in host.places.config.read_text()
+    host.setup("-undo", "-dry-run")
+    assert "the migration of a.test, b.test" in host.output
+
+
+def test_migration_is_unfinished_while_the_route_blocks_a_needed_renewal(empty_host):
+    host = empty_host
+    file = host.add_lineage("a.test", authenticator="standalone\nhttp01_port = 8888")
+    host.add_site("a.test", file=file)
+    write(host.root, {"usr/local/bin/copy": f"scp {file} nas:\n"})
+    assert (host.migrate(), "can no longer be renewed with HTTP-01" in host.output) == (3, True)
+    (host.root / "usr/local/bin/copy").unlink()
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated("a.test")
 
 
 def test_undo_refuses_expired_files(host):

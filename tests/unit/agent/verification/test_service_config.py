@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 from threading import Event
@@ -9,6 +10,7 @@ from threading import Event
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent.setup.inventory.certbot import set_autorenew
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -34,6 +36,19 @@ def test_only_unmanaged_certificates_are_found_in_service_configs(
     began = time.process_time()
     assert [*UnmanagedCertificateScanner().scan_config_files(ours)] == [str(etc / "www.pem")]
     assert time.process_time() - began < 5
+
+
+def test_stopped_certbot_renewal_is_no_use_of_its_certificate(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(service_config, "_CONFIG_ROOT", tmp_path)
+    (tmp_path / "cert.pem").write_text(pem(make_certificate("www", "www")))
+    renewal = tmp_path / "letsencrypt/renewal/www.conf"
+    renewal.parent.mkdir(parents=True)
+    renewal.write_text(f"cert = {tmp_path}/cert.pem\n[renewalparams]\n")
+    os.utime(renewal.parent, (0, 0))
+    scanner = UnmanagedCertificateScanner()
+    assert scanner.scan_config_files(None)
+    set_autorenew(renewal, enabled=False)
+    assert not scanner.scan_config_files(None)
 
 
 def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
