@@ -15,6 +15,7 @@ from acme_manager.common.util.paging import select_page
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.certificates.names import is_plain_ascii_domain
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.discovery.discovered import WEB_UI_REPORTER
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry, format_config_entry_as_yaml
@@ -115,13 +116,21 @@ def build_takeover_request_url(viewer: Viewer, entry: DiscoveryEntry) -> str:
     """Return the URL of the request form for the same names; empty if there is nothing to take over."""
     if entry.ours or not viewer.has_scope(Scope.CREATE):
         return ""
-    domain, *alternative_names = entry.names
+    domain, *alternative_names = _choose_replacement_names(entry)
     locations = sorted(entry.seen, key=lambda location: not location.file)  # files, which agents report, come first
     reporting_owner = next((location.owner for location in locations if location.owner), "")
     owner = (entry.assigned_owner or reporting_owner) if viewer.admin else viewer.owner
     key_type = encryption_to_key_type(entry.about.encryption).upper()
     san = "\n".join(alternative_names)
     return build_page_url("certificate-request", owner=owner, domain=domain, san=san, key_type=key_type)
+
+
+def _choose_replacement_names(entry: DiscoveryEntry) -> Sequence[str]:
+    """Return the certificate's names or, for a factory name such as `printer`, the device's only known DNS name."""
+    hosts = {location.place.rpartition(":")[0] for location in entry.seen if location.served}
+    dns_names = [host for host in hosts if "." in host and is_plain_ascii_domain(host)]
+    has_factory_names = not any("." in name for name in entry.names)
+    return dns_names if has_factory_names and len(dns_names) == 1 else entry.names
 
 
 @form_page(routes, "finding")

@@ -48,6 +48,15 @@ async def test_takeover_is_for_the_hosts_owner_or_the_viewer() -> None:
             assert (await browser.get(link)).status == 200
 
 
+async def test_replacement_of_a_factory_certificate_gets_the_devices_dns_name() -> None:
+    async with open_api() as api:
+        certificate = pem(make_certificate("printer", "printer"))
+        found = [{"certificate": certificate, "place": f"{host}:443"} for host in ("print.example.com", "10.0.0.4")]
+        await api.client.post("/api/v1/findings", json={"by": "nmap", "found": found}, headers=api.token(Scope.REPORT))
+        page = await (await administrator(api)).get("findings")
+        assert any("domain=print.example.com" in link.attributes.get("href", "") for link in page.root.all("a"))
+
+
 async def test_upload_with_private_key_is_rejected() -> None:
     async with open_api() as api:
         alice = await owner(api)
