@@ -61,6 +61,11 @@ def split_ca_bundle(bundle: str) -> list[str]:
     return _CA_PEM_ENTRY.findall(bundle)
 
 
+def list_ca_certificates(bundle: str) -> list[x509.Certificate]:
+    """Return the certificate of each root and intermediate."""
+    return [_load_ca_certificate(pem) for pem in split_ca_bundle(bundle)]
+
+
 def rotate_ca_bundle_if_due(
     bundle: str, now: datetime, crl_base_url: str = "", *, require_crl_url: bool = False
 ) -> str:
@@ -72,6 +77,7 @@ def rotate_ca_bundle_if_due(
     entries = split_ca_bundle(bundle)
     if CRL_PEM_BLOCK.sub("", bundle) and not (entries and "PRIVATE KEY" in entries[0]):
         return bundle
+    pending_key = bundle.rpartition(_END_CERTIFICATE_LINE)[2] if entries else ""
     if not entries or _load_ca_certificate(entries[0]).not_valid_after_utc - now < _INTERMEDIATE_LIFETIME:
         entries.insert(0, _create_ca_certificate("root", None, now - _BACKDATING, _ROOT_LIFETIME))
     later_certificates = map(_load_ca_certificate, entries[1:])
@@ -83,7 +89,7 @@ def rotate_ca_bundle_if_due(
         entries.append(
             _create_ca_certificate("CA", entries[0], now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)
         )
-    return "".join(entries)
+    return "".join(entries) + pending_key
 
 
 def _has_crl_url(ca_pem: str) -> bool:
@@ -138,6 +144,12 @@ def select_signing_intermediate(bundle: str, now: datetime, retired_roots: Colle
         if since + min(INTERMEDIATE_ACTIVATION_DELAY, (end - since) / 2) <= now:
             signer = successor
     return signer
+
+
+def get_newest_intermediate(bundle: str) -> tuple[x509.Certificate, PrivateKey]:
+    """Return the certificate and the key of the intermediate that was added last."""
+    entry = split_ca_bundle(bundle)[-1]
+    return _load_ca_certificate(entry), _load_ca_private_key(entry)
 
 
 def has_policy_ca(bundle: str) -> bool:
@@ -237,7 +249,7 @@ def _find_path_to_offline_root(
     """
     others = [certificate for certificate in certificates if certificate != intermediate]
     revoked_serials = read_revoked_serials(crls, others)
-    roots = [ca for ca in others if ca.issuer == ca.subject and is_ca_certificate(ca)]
+    roots = [ca for ca in others if ca.issuer == ca.subject]
     trust = TrustStore(roots, revoked_serials=revoked_serials)
     verdict = validate_as_client([intermediate, *others], intermediate.not_valid_before_utc, trust=trust)
     if verdict.path[-1] not in roots:

@@ -15,38 +15,36 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.client_validation import is_self_issued
-from acme_manager.domain.private_ca.builtin import split_ca_bundle
+from acme_manager.domain.private_ca.builtin import list_ca_certificates
+from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
 from acme_manager.domain.times import format_utc_time
 
 E = TypeVar("E", bound=x509.ExtensionType)
 
 _MIN_RSA_BITS = 2048
-_ROOT_OPTIONS = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign,cRLSign"
+_OTHER_ROOT_ADVICE = "use another root, or let the built-in CA generate a root, and have clients trust both roots"
+_STRICT_CLIENTS = "Python 3.13 and later with default settings, and `openssl verify -x509_strict`"
 
 
 def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Sequence[str]:
     """Check the PEM text `signed` before it is added to the CA's `bundle`, and return warnings.
 
-    Raises InvalidRequest if clients would refuse the CA's certificates. A root that only strict clients refuse is
-    accepted with a warning if the CA already uses it: the next intermediate must not depend on replacing the root.
+    Raises InvalidRequest if clients would refuse the CA's certificates. What only strict clients refuse causes a
+    warning, because a root that is already installed everywhere can't be replaced.
     """
     try:
         certificates = x509.load_pem_x509_certificates(signed.encode()) if "BEGIN CERTIFICATE" in signed else []
         crls = extract_crls(signed)
-        known_roots = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
+        known_cas = list_ca_certificates(bundle)
         errors = [error for certificate in certificates for error in _find_ca_certificate_errors(certificate, now)]
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise InvalidRequest(
             f"the file can't be read: {error}. Check that its certificates and CRLs are complete and in PEM format"
         ) from error
-    errors += [error for crl in crls for error in _find_crl_errors(crl, now)]
+    errors += [error for crl in crls for error in _find_crl_errors(crl, [*known_cas, *certificates], now)]
     warnings = [warning for crl in crls for warning in _find_crl_warnings(crl, now)]
-    for root in filter(is_self_issued, certificates):
-        if root in known_roots:
-            warnings += _find_strict_root_errors(root)
-        else:
-            errors += _find_strict_root_errors(root)
+    warnings += _find_strict_client_warnings(certificates)
     if errors:
         raise InvalidRequest("; ".join(errors))
     return warnings
@@ -58,7 +56,7 @@ def check_dropped_revocations(bundle: str, updated_bundle: str, confirmed: Set[i
     Raises InvalidRequest unless each of these certificates is an expired CA of the bundle, or is `confirmed` by the
     administrator. A CRL has no expiry dates, and the server has none of the offline CA's other certificates.
     """
-    cas = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
+    cas = list_ca_certificates(bundle)
     expired = {(ca.issuer, ca.serial_number) for ca in cas if ca.not_valid_after_utc <= now}
     new_crls = extract_crls(updated_bundle)
     dropped = set[int]()
@@ -108,40 +106,57 @@ def _find_ca_certificate_errors(certificate: x509.Certificate, now: datetime) ->
         yield f"{name} may not sign both certificates and CRLs: sign it again with keyUsage keyCertSign and cRLSign"
     if isinstance(certificate.signature_hash_algorithm, hashes.SHA1 | hashes.MD5):
         yield f"{name} is signed with SHA-1 or MD5, which clients refuse: sign it again with -sha256"
-    if _find_extension(certificate, x509.AuthorityKeyIdentifier) is None:
-        yield f"{name} has no authorityKeyIdentifier, which strict clients require: sign it again with that extension"
 
 
 def _find_root_errors(root: x509.Certificate, name: str) -> Iterator[str]:
     constraints = _find_extension(root, x509.BasicConstraints)
-    if constraints is not None and constraints.value.path_length == 0:
-        yield f"{name} has pathlen:0, so it may not sign an intermediate: create it again with {_ROOT_OPTIONS}"
+    if constraints is None or not constraints.value.ca:
+        yield f"{name} lacks basicConstraints CA:TRUE, which the built-in CA requires: {_OTHER_ROOT_ADVICE}"
+    elif constraints.value.path_length == 0:
+        yield f"{name} has pathlen:0, so it may not sign an intermediate: {_OTHER_ROOT_ADVICE}"
     usage = _find_extension(root, x509.KeyUsage)
     if usage is not None and not (usage.value.key_cert_sign and usage.value.crl_sign):
-        yield f"{name} may not sign both certificates and CRLs: create it again with {_ROOT_OPTIONS}"
+        yield f"{name} may not sign both certificates and CRLs: {_OTHER_ROOT_ADVICE}"
 
 
-def _find_strict_root_errors(root: x509.Certificate) -> Iterator[str]:
-    missing = []
-    constraints = _find_extension(root, x509.BasicConstraints)
-    if constraints is None or not constraints.critical:
-        missing.append("critical basicConstraints")
-    if _find_extension(root, x509.KeyUsage) is None:
-        missing.append("keyUsage")
-    if _find_extension(root, x509.SubjectKeyIdentifier) is None:
-        missing.append("subjectKeyIdentifier")
-    if missing:
+def _find_strict_client_warnings(cas: Sequence[x509.Certificate]) -> Iterator[str]:
+    reasons = []
+    for ca in cas:
+        missing = " and no ".join(_find_missing_extensions(ca))
+        if missing:
+            reasons.append(f"'{ca.subject.rfc4514_string()}' has no {missing}")
+    if reasons:
         yield (
-            f"the root '{root.subject.rfc4514_string()}' has no {' and no '.join(missing)}, so strict clients such as "
-            f"Python 3.13 refuse its certificates: create it again with `openssl req -x509 {_ROOT_OPTIONS}`"
+            f"strict clients ({_STRICT_CLIENTS}) will refuse this CA's certificates, because {', and '.join(reasons)}. "
+            "Ordinary clients, such as curl, nginx and OpenVPN, accept the certificates. Keep a root that is in use "
+            "unchanged. In Python, remove ssl.VERIFY_X509_STRICT from the context's verify_flags"
         )
 
 
-def _find_crl_errors(crl: BundledCrl, now: datetime) -> Iterator[str]:
+def _find_missing_extensions(ca: x509.Certificate) -> Iterator[str]:
+    """Yield the extensions that RFC 5280 requires of a CA, and that the certificate lacks."""
+    constraints = _find_extension(ca, x509.BasicConstraints)
+    if constraints is None or not constraints.critical:
+        yield "critical basicConstraints"
+    if _find_extension(ca, x509.KeyUsage) is None:
+        yield "keyUsage"
+    if _find_extension(ca, x509.SubjectKeyIdentifier) is None:
+        yield "subjectKeyIdentifier"
+    if not is_self_issued(ca) and _find_extension(ca, x509.AuthorityKeyIdentifier) is None:
+        yield "authorityKeyIdentifier"
+
+
+def _find_crl_errors(crl: BundledCrl, cas: Sequence[x509.Certificate], now: datetime) -> Iterator[str]:
+    named_cas = [ca for ca in cas if ca.subject == crl.parsed.issuer]  # easy-rsa gives all CAs the same default name
+    if named_cas and not any(is_crl_signed_by(crl.parsed, ca) for ca in named_cas):
+        yield (
+            f"the signature of the CRL of '{crl.signer.name}' can't be verified with that CA's certificate: create the "
+            "CRL with SHA-256 and that CA's key, not with another CA of the same name"
+        )
     if crl.next_update is not None and crl.next_update <= now:
         yield (
             f"the CRL of '{crl.signer.name}' expired on {crl.next_update:%Y-%m-%d}, so services would refuse all "
-            "clients: create a new CRL with the root key"
+            "clients: create a new CRL with the CA's own tool and database"
         )
 
 
@@ -149,9 +164,9 @@ def _find_crl_warnings(crl: BundledCrl, now: datetime) -> Iterator[str]:
     name = f"the CRL of '{crl.signer.name}'"
     if crl.number is None or not crl.signer.key_id:
         yield (
-            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires: for the next CRL, "
-            "turn on both extensions in the CA's existing configuration. Keep the CA's database, which has the "
-            "revocations"
+            f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires. OpenSSL-based "
+            "services accept the CRL. If another service refuses the CRL, turn on both extensions in the CA's existing "
+            "configuration. Keep the CA's database, which has the revocations"
         )
     if crl.this_update > now:
         yield (

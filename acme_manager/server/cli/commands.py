@@ -92,7 +92,7 @@ _STORAGE_COMMAND = CliCommand(
             max_arguments=1,
             examples=("signed.pem",),
             flags_class="acme_manager.server.cli.data.storage_flags:CaImportFlags",
-            shown_flags=(*_NODE_FLAGS, "dry-run", "drop-revocations"),
+            shown_flags=(*_NODE_FLAGS, "dry-run", "drop-revocations", "yes"),
             manual_page="certificates/offline-root.md",
         ),
         _define_storage_command(

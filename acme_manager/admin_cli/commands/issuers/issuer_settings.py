@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import textwrap
 import zlib
 from typing import Any
 
@@ -29,6 +31,7 @@ from acme_manager.admin_cli.options import combine_options, list_option, omit_un
 from acme_manager.admin_cli.output import read_secret
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_count
+from acme_manager.common.portable.existing_root import CRL_REMINDER, EXISTING_ROOT_INSTRUCTIONS, Instruction
 
 _ISSUERS = SettingsCollection("issuer", "issuer", ("issuers",), "issuers")
 _SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key not in {"name", "default"}]
@@ -68,27 +71,51 @@ _setting_options = combine_options(
     acme-manager issuer create zerossl --ca zerossl --contact you@example.com --eab-kid "$KEY_ID"
     acme-manager issuer create internal --ca https://ca.example.com/acme/directory --ca-bundle root.pem
     acme-manager issuer create private-client --private-ca clients
+    acme-manager issuer create private-client --private-ca clients --existing-root
     """,
 )
 @click.argument("name")
 @click.option(
     "--private-ca", type=click.Choice(["servers", "clients", "workloads"]), help="Use the built-in CA for this purpose."
 )
+@click.option("--existing-root", is_flag=True, help="Use my existing root: print the steps, and change nothing.")
 @_setting_options
 @click.pass_obj
-def create_issuer(session: Session, /, name: str, private_ca: str | None, no_test: bool, **options: Any) -> int:
+def create_issuer(
+    session: Session, /, name: str, private_ca: str | None, existing_root: bool, no_test: bool, **options: Any
+) -> int:
     """Add an issuer, and test it. For administrators.
 
     The server registers an account, which accepts the CA's terms of service. By default, the issuer uses DNS-01 for
     names that have DNS credentials, and HTTP-01 for other names. An issuer of the private CA is restricted by default.
     If the test fails, the issuer stays saved, and the exit code is 1.
+
+    The first issuer of the private CA generates a root. To keep a root that you have, start with --existing-root.
     """
+    if existing_root:
+        if not private_ca or no_test or any(value not in (None, (), []) for value in options.values()):
+            raise InvalidInput(
+                "--existing-root needs --private-ca, and saves no other settings",
+                "Give only the name and --private-ca. Add other settings in the last of the printed steps.",
+            )
+        _print_existing_root_steps(session, name, private_ca)
+        return 0
     if bool(private_ca) == bool(options["ca"]):
         raise InvalidInput("give either --ca or --private-ca", "For Let's Encrypt, add: --ca letsencrypt")
     _ISSUERS.require_unused_name(session, name)
     body: JsonObject = {"type": "vault-pki", "role": private_ca} if private_ca else {}
     body |= _read_settings(session, options)
     return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
+
+
+def _print_existing_root_steps(session: Session, name: str, purpose: str) -> None:
+    create_command = shlex.join(["acme-manager", "issuer", "create", name, "--private-ca", purpose])
+    steps = [*EXISTING_ROOT_INSTRUCTIONS, Instruction("4. Add the issuer, unless it exists already:", create_command)]
+    paragraphs = ["Nothing was changed. To use your existing root, follow these steps."]
+    for step in steps:
+        paragraphs += [step.text, textwrap.indent(step.commands, "    ")]
+    document = {"steps": [step._asdict() for step in steps], "note": CRL_REMINDER}
+    session.print_result(document, "\n\n".join([*paragraphs, CRL_REMINDER]))
 
 
 @command(

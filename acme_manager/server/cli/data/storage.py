@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.common.cli.goflags import split_arguments_and_flags
 from acme_manager.common.cli.installed import INSTALLED_SERVER
-from acme_manager.common.cli.output_file import CSR, SNAPSHOT, parse_output_path, require_replaceable_output
+from acme_manager.common.cli.output_file import SNAPSHOT, parse_output_path, require_replaceable_output
 from acme_manager.common.cli.prompts import choose_message_stream, run_and_print_errors
 from acme_manager.common.cli.server_user import (
     open_seekable_as_invoker,
@@ -27,7 +27,6 @@ from acme_manager.common.errors import (
     AcmeManagerError,
     ConfigInvalid,
     Conflict,
-    InvalidRequest,
     NotFound,
     ValidationError,
 )
@@ -36,11 +35,9 @@ from acme_manager.common.storage.errors import VaultNoResponseError, VaultRespon
 from acme_manager.common.storage.markers import StorageMarkers
 from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
-from acme_manager.common.util.files import open_for_atomic_replace
-from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, to_pem
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.private_ca.offline_root import format_serials
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.server.cli.data.storage_ca import import_signed_file, write_intermediate_csr
 from acme_manager.server.cli.data.storage_flags import CaImportFlags, DryRunFlags
 from acme_manager.server.cli.data.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write
@@ -74,8 +71,6 @@ from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.private_ca.declarations import REVOKED_CERTIFICATES
 from acme_manager.server.services.private_ca.offline_changes import (
     announce_offline_change,
-    create_intermediate_csr,
-    import_from_offline_root,
 )
 from acme_manager.server.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command
 from acme_manager.server.services.runtime.storage_node import build_storage_node
@@ -412,80 +407,6 @@ def _build_nothing_to_reset_error(path: Path) -> NotFound:
     return NotFound(f"there is no storage data in {path}, so there is nothing to reset")
 
 
-async def _write_intermediate_csr(config: Config, flags: DryRunFlags, target: str) -> None:
-    """Write the CSR for the private CA's intermediate, to be signed by an external root CA."""
-    file = resolve_output_path(parse_output_path(target), "intermediate.csr")
-    require_replaceable_output(file, CSR)
-    if flags.dry_run:
-        print("Would store a key for the next intermediate CA, unless a key from an earlier request is pending")
-        print(describe_file_write(file))
-        return
-    async with _open_storage_for_ca_command(config, "ca-request", file) as storage:
-        csr = await create_intermediate_csr(storage, config.vault.certificate_prefix)
-    with open_for_atomic_replace(file, use_invoker_privileges) as output:
-        output.write(csr.encode())
-    print(
-        f"{file} written. Sign this CSR with your root CA as a CA certificate (keyUsage: keyCertSign, cRLSign). Put "
-        f"the result, the root certificate and the root's CRL in one PEM file, and run: {PROGRAM} ca-signed FILE",
-        file=choose_message_stream(file),
-    )
-
-
-async def _import_signed_intermediate(config: Config, flags: CaImportFlags, source: str) -> None:
-    """Import the intermediate certificate or CRL that an external root CA has signed."""
-    confirmed_serials = flags.parse_confirmed_serials()
-    file = Path(source)
-    with open_seekable_as_invoker(file) as signed_file:
-        contents = PkiFile(signed_file.read(MAX_FILE_BYTES + 1), name=str(file))
-    pem = to_pem([*contents.certificates, *contents.crls])
-    if contents.problems or not pem:
-        raise InvalidRequest(f"{file} {contents.explain_missing(PkiObjectKind.CERTIFICATE)}")
-    if flags.dry_run:
-        await _print_ca_import(config.vault, contents, pem, confirmed_serials)
-        return
-    detail = f"dropped revocations: {format_serials(confirmed_serials)}" if confirmed_serials else ""
-    async with _open_storage_for_ca_command(config, "ca-signed", file, detail) as storage:
-        warnings = await import_from_offline_root(
-            storage, config.vault.certificate_prefix, pem, SystemClock().now(), confirmed_serials=confirmed_serials
-        )
-    for warning in warnings:
-        print(f"Warning: {warning}", file=sys.stderr)
-    print(
-        f"{file} was imported; no further action is needed. The server loads it within a minute. If the file contains "
-        "a new intermediate CA, that CA takes over within a week, or immediately if the current intermediate CA has "
-        "expired or is revoked."
-    )
-
-
-async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str, confirmed_serials: set[int]) -> None:
-    """List what `storage ca-signed` would import. Raises InvalidRequest if the import would be refused."""
-    async with open_vault(vault, CollectorRegistry()) as storage:
-        warnings = await import_from_offline_root(
-            storage,
-            vault.certificate_prefix,
-            pem,
-            SystemClock().now(),
-            confirmed_serials=confirmed_serials,
-            dry_run=True,
-        )
-    for warning in warnings:
-        print(f"Warning: {warning}", file=sys.stderr)
-    for certificate in contents.certificates:
-        print(f"Would import the certificate {certificate.subject.rfc4514_string()}")
-    for crl in contents.crls:
-        print(f"Would import the CRL of {crl.issuer.rfc4514_string()}, in place of any earlier CRL of that root")
-
-
-@asynccontextmanager
-async def _open_storage_for_ca_command(
-    config: Config, action: str, file: Path, detail: str = ""
-) -> AsyncIterator[Storage]:
-    """Open storage for a private CA command, and record the command in the audit log."""
-    command = AuditedCommand(f"storage {action}", "storage.ca", Ref(kind=ObjectKind.FILE, name=str(file)), detail)
-    async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
-        yield storage
-
-
 _ACTIONS: Mapping[str, Callable[..., Awaitable[None]]] = {
     "create": _create_storage,
     "forget": _forget_node,
@@ -493,6 +414,6 @@ _ACTIONS: Mapping[str, Callable[..., Awaitable[None]]] = {
     "snapshot": _save_snapshot,
     "restore": _restore_snapshot,
     "reset": _reset_node_storage,
-    "ca-request": _write_intermediate_csr,
-    "ca-signed": _import_signed_intermediate,
+    "ca-request": write_intermediate_csr,
+    "ca-signed": import_signed_file,
 }

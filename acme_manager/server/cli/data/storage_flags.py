@@ -39,6 +39,7 @@ class CaImportFlags(DryRunFlags):
         "Serial numbers (hex, comma-separated) that the new CRL may lack. Services accept these certificates again, "
         "unless they have expired.",
     )
+    yes: bool = flag("yes", False, "Rotate the root of an existing built-in CA without asking.")
 
     def parse_confirmed_serials(self) -> set[int]:
         """Return the serial numbers in `-drop-revocations`. Raises ConfigInvalid."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from acme_manager.common.config.model import MISSING_TLS_SECRET_MESSAGE, Config, Flags, TlsConfig
 from acme_manager.common.errors import ConfigInvalid, make_setting_error
+from acme_manager.common.net.memory_handshake import perform_in_memory_handshake
 from acme_manager.common.net.tls import create_server_tls_context, create_unverified_tls_context, normalize_verify_flags
 from acme_manager.common.net.tls_files import (
     UnusableTlsFile,
@@ -365,20 +366,6 @@ def self_test_tls_handshake(server: ssl.SSLContext, credentials: ServerTlsCreden
             error=str(error),
         )
     return certificate, ""
-
-
-def perform_in_memory_handshake(
-    server: ssl.SSLContext, client: ssl.SSLContext, server_name: str | None = None
-) -> bytes:
-    """Return the certificate that the server presents. Raises SSLCertVerificationError if it refuses the client."""
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    client_side = client.wrap_bio(to_client, to_server, server_hostname=server_name)
-    server_side = server.wrap_bio(to_server, to_client, server_side=True)
-    for side in (client_side, server_side, client_side, server_side, client_side):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    return client_side.getpeercert(binary_form=True) or b""
 
 
 def add_sni_certificate(server: ssl.SSLContext, chain: str, key: str) -> bytes:

@@ -189,5 +189,7 @@ async def check_offline_root_crl_expiry(deps: NodeDeps) -> HealthResults:
                 f"the CRL of the offline root {name} expires on {next_update:%-d %b %Y}, and services then refuse all "
                 "clients"
             )
-            findings["expiry CRL"] = f"{problem}: create a new CRL in PEM with the root key, and run {command}"
+            findings["expiry CRL"] = (
+                f"{problem}: create a new CRL with the root's own tool and database, and run {command}"
+            )
     return findings

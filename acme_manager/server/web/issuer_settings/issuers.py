@@ -11,6 +11,7 @@ from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.config.model import AUTO, VAULT_PKI
 from acme_manager.common.config.stored_issuer import IssuerParams
 from acme_manager.common.errors import InvalidRequest, SettingsTestFailed
+from acme_manager.common.portable.existing_root import CRL_REMINDER, EXISTING_ROOT_INSTRUCTIONS
 from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.get_started import has_user_certificates
@@ -70,6 +71,7 @@ async def show_issuer_form(viewer: Viewer, form: Form, error: BaseException | No
         form=form,
         challenge_options=_list_challenge_options(form["challenge"]),
         private_ca_days={"usual_limit": DEFAULT_ROLE_MAX_DAYS, "highest_limit": MAX_LEAF_DAYS},
+        existing_root={"instructions": EXISTING_ROOT_INSTRUCTIONS, "crl_reminder": CRL_REMINDER},
         other_issuers=[name for name in sorted(config.issuers) if edited is None or name != edited.name],
         has_failed_test=isinstance(error, SettingsTestFailed),
         unconfirmed=get_unconfirmed_impact(error),

@@ -21,9 +21,10 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.config.ui import OidcConfig
+from acme_manager.common.net.memory_handshake import perform_in_memory_handshake
 from acme_manager.common.net.tls import create_client_tls_context, get_shared_tls_context
 from acme_manager.common.util.files import write_text_atomically
-from acme_manager.server.http_server.tls.contexts import create_empty_server_ssl_context, perform_in_memory_handshake
+from acme_manager.server.http_server.tls.contexts import create_empty_server_ssl_context
 from acme_manager.server.issuance.transport import create_ca_tls_context
 from acme_manager.server.oidc import provider
 

@@ -40,13 +40,9 @@ def test_usable_root_and_crl_cause_no_warning():
 @pytest.mark.parametrize(
     ("defect", "message"),
     [
-        ({"usage": None}, "has no keyUsage"),
         ({"usage": WITHOUT_CRL_SIGN}, "may not sign both"),
-        ({"critical": False}, "has no critical basicConstraints"),
-        ({"key_id": False}, "has no subjectKeyIdentifier"),
         ({"path_length": 0}, "pathlen:0"),
         ({"days": -1}, "expired on 2026-05-31"),
-        ({"subject": "Intermediate"}, "has no authorityKeyIdentifier"),
     ],
 )
 def test_unusable_certificate_is_refused(defect, message):
@@ -54,10 +50,24 @@ def test_unusable_certificate_is_refused(defect, message):
         validate_offline_root_import("", ca_certificate(**defect), NOW)
 
 
-def test_root_without_key_usage_that_is_already_in_use_causes_only_a_warning():
-    root = ca_certificate(usage=None)
-    [warning] = validate_offline_root_import(root, root, NOW)
+@pytest.mark.parametrize(
+    ("defect", "message"),
+    [
+        ({"usage": None}, "has no keyUsage"),
+        ({"critical": False}, "has no critical basicConstraints"),
+        ({"key_id": False}, "has no subjectKeyIdentifier"),
+        ({"subject": "Intermediate"}, "has no authorityKeyIdentifier"),
+    ],
+)
+def test_certificate_that_only_strict_clients_refuse_causes_a_warning(defect, message):
+    [warning] = validate_offline_root_import("", ca_certificate(**defect), NOW)
+    assert message in warning
     assert "Python 3.13" in warning
+
+
+def test_crl_of_another_ca_with_the_same_name_is_refused():
+    with pytest.raises(InvalidRequest, match="another CA of the same name"):
+        validate_offline_root_import(ca_certificate(), build_root_crl(*new_root(), NOW), NOW)
 
 
 def test_expired_crl_is_refused_and_a_crl_without_number_or_from_the_future_causes_a_warning():

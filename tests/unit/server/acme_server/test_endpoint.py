@@ -8,9 +8,9 @@ import trio
 from cryptography import x509
 
 from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.net.memory_handshake import perform_in_memory_handshake
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.server.acme_server.server import AcmeTlsEndpoint
-from acme_manager.server.http_server.tls.contexts import perform_in_memory_handshake
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.server.acme_server.harness import open_acme_test_server
 

@@ -16,12 +16,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.common.config.model import Config, Flags, TlsConfig
 from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.net.memory_handshake import perform_in_memory_handshake
 from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.server.app import list_own_host_names
 from acme_manager.server.http_server.forwarding.forward import open_leader_forwarder
 from acme_manager.server.http_server.tls import contexts as api_tls
-from acme_manager.server.http_server.tls.contexts import ServerTlsManager, perform_in_memory_handshake
+from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
 from tests.support.tls import self_signed
 from tests.unit.server.api.socket_server import Recorder, serving

@@ -214,7 +214,7 @@ async def test_exposed_key_and_late_acme_client_alert_until_certificate_is_repla
 
 PARTS = (
     *("issuers", "members", "clock", "deletions", "storage move", "tls", "storage disk", "dns route53", "plugin quota"),
-    *("certificate acme.example.com", "expiry server certificate", "crl pki"),
+    *("certificate acme.example.com", "expiry server certificate", "expiry CRL", "crl pki"),
 )
 """The nodes' health checks. Their causes are tested in node_checks/test_monitors.py and elsewhere."""
 
