@@ -110,6 +110,13 @@ certificate:
 #     # checksum: "…"                  # SHA-256 of the file, if `program` is the path of your own program
 #     # user: nobody
 
+# trust_exports:                       # roots and CRLs for each service that checks client certificates
+#   - issuer: private-client
+#     target: freeradius
+#     service: freeradius
+#     folder: /etc/ssl/acme-manager/freeradius-clients
+#     post_cmd_run: systemctl try-restart freeradius
+
 # storage:
 #   vault:
 #     url: https://vault.example.com:8200

@@ -14,7 +14,13 @@ from typing import Any
 import attrs
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.model import CertificateExport, CommonSection, ConfiguredCertificate, Destination
+from acme_manager.agent.config.model import (
+    CertificateExport,
+    CommonSection,
+    ConfiguredCertificate,
+    Destination,
+    TrustExport,
+)
 from acme_manager.common.cli.goflags import format_flag_value
 from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import KubernetesConfig
@@ -216,6 +222,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`common`": CommonSection,
         "`certificate[]`": ConfiguredCertificate,
         "`certificate[].exports[]`": CertificateExport,
+        "`trust_exports[]`": TrustExport,
         "`destinations[]`": Destination,
     },
 }

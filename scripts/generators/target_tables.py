@@ -77,6 +77,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
     "docs/deployment/targets.md": {
         "Targets on a Linux host": partial(_build_command_rows, TargetGroup.LOCAL),
         "Targets on another system": partial(_build_command_rows, TargetGroup.REMOTE),
+        "Targets that check client certificates": partial(_build_command_rows, TargetGroup.TRUST),
         "Targets without an install command": _build_download_rows,
     },
     "docs/deployment/devices.md": {

@@ -203,7 +203,9 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         host["unmanaged_certificates"],
         {"Names": "names", "Service": "service", "Expires": lambda found: format_relative_time(found["not_after"])},
     )
-    print_section("CRLs", host["crls"], {"Issuer": "issuer", "Expires": lambda crl: format_time(crl["expires_at"])})
+    print_section(
+        "Installed CRLs", host["crls"], {"Issuer": "issuer", "Expires": lambda crl: format_time(crl["expires_at"])}
+    )
     print_note(
         "\nTo see services and destinations, run `sudo acme-manager-client service list` on the agent's host.\n"
         "Change them there with `service change NAME` or `service remove NAME`."
@@ -217,6 +219,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     acme-manager host add --names example.com,www.example.com --names shop.example.com
     acme-manager host add www.example.com
     acme-manager host add www.example.com --target container
+    acme-manager host add --target openvpn --issuer private-client
     acme-manager host add www.example.com --unattended | ssh root@web-3 sh
     """,
 )
@@ -250,12 +253,20 @@ def add_host(
     The command contains an enrollment token, which works once. The server must have generated the certificate's key.
     A host that already has an agent keeps its other certificates. For a target without an install command, such as a
     laptop or an ACME client, the steps are printed instead.
+
+    A service that checks client certificates, such as OpenVPN, needs --target and --issuer, and no CERTIFICATE.
     """
     names = host_migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
     wait = selection.pop("wait")
     if selection["certificate"] is None:
         if target is not None:
-            raise InvalidInput("--target needs a certificate", "Add CERTIFICATE, or omit --target.")
+            if names or wait is not None or confirmed_addresses:
+                raise InvalidInput(
+                    "--names, --names-file, --wait and --confirm-address don't apply to --target without a certificate",
+                    "Omit these options, or --target.",
+                )
+            _add_trust_target(session, target, selection["owner"], selection["issuer"], unattended=unattended)
+            return
         if confirmed_addresses:
             raise InvalidInput(
                 "--confirm-address needs a certificate",
@@ -269,6 +280,25 @@ def add_host(
             "--names, --names-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
     _add_host_to_certificate(session, target, unattended, confirmed_addresses, **selection)
+
+
+def _add_trust_target(
+    session: Session, target_id: str, owner: str | None, issuer: str | None, *, unattended: bool
+) -> None:
+    client = session.admin_client
+    targets = {target["id"]: target for target in client.get("/targets") if target["group"] == "trust"}
+    if target_id not in targets:
+        exceptions = f" These targets need no certificate: {', '.join(targets)}." if targets else ""
+        raise InvalidInput("--target needs a certificate", f"Add CERTIFICATE, or omit --target.{exceptions}")
+    if not issuer:
+        raise InvalidInput(
+            f"the target '{target_id}' needs the issuer of the client certificates",
+            "Add --issuer with a private CA from 'acme-manager issuer list'.",
+        )
+    body = {"issuer": issuer, "target": target_id}
+    enrollment = client.request("POST", "/enrollments", query={"owner": owner}, body=body).json()
+    print_target_notes(targets[target_id])
+    _print_install_command(session, enrollment, "the host", unattended=unattended)
 
 
 def _add_host_to_certificate(
@@ -303,6 +333,10 @@ def _add_host_to_certificate(
     else:
         offer_lan_checks(client, [reference.id], may_ask=not (unattended or session.json))
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
+    _print_install_command(session, enrollment, place, unattended=unattended)
+
+
+def _print_install_command(session: Session, enrollment: JsonObject, place: str, *, unattended: bool) -> None:
     for warning in enrollment.get("warnings", ()):  # an older server does not send the field
         print_note(warning, "yellow")
     print_note(f"Run this command on {place}. It works once, until {format_time(enrollment['expires_at'])}:")
@@ -324,6 +358,12 @@ def list_targets(session: Session, words: tuple[str, ...]) -> None:
     )
 
 
+def _describe_command_content(command: JsonObject) -> str:
+    if command.get("trusted_issuer"):  # older servers lack the field
+        return f"roots and CRLs of {command['trusted_issuer']}"
+    return format_id(command["certificate_id"]) or "proposed by the host"
+
+
 @group.command("install-commands", examples="acme-manager host install-commands")
 @limit_option
 @click.pass_obj
@@ -331,7 +371,7 @@ def list_install_commands(session: Session, limit: int | None) -> None:
     """List the install commands that can still be used."""
     columns: Columns = {
         "ID": "id",
-        "Certificate": lambda command: format_id(command["certificate_id"]) or "proposed by the host",
+        "Certificate": _describe_command_content,
         "Created by": lambda command: command["origin"]["creator"],
         "Expires": lambda command: format_relative_time(command["expires_at"]),
     }

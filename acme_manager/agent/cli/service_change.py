@@ -16,14 +16,13 @@ from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED, SetupSession
 from acme_manager.agent.cli.setup_target import apply_target_plan, plan_target
 from acme_manager.agent.cli.setup_web_server import plan_web_server_install
-from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, restart_running_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry, HostEnrollment
 from acme_manager.agent.setup.service_lookup import (
-    ServiceOrDestination,
     describe_next_verification,
     find_service,
     get_service_key,
@@ -33,6 +32,7 @@ from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK, TargetDialogu
 from acme_manager.agent.setup.targets.local_existing import derive_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.targets.remote.existing import derive_remote_target, list_delivered_entries
+from acme_manager.agent.setup.targets.trust import plan_trust_target
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.cli.goflags import exit_with_usage_error
@@ -40,6 +40,7 @@ from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import Conflict, NotFound
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
+from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.targets.model import Target, TargetGroup
 
 
@@ -47,6 +48,8 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
     """Change the answers that the flags give, or ask for each answer. Return the exit code. Raises AcmeManagerError."""
     config = places.load_config(pull_only=True)
     service = find_service(config, name, includes_unlisted=True)
+    if isinstance(service, TrustExport):
+        return _change_trust_export(places, name, service, flags)
     target = derive_local_target(service) if isinstance(service, LocalService) else derive_remote_target(service)
     _reject_foreign_flags(name, target, flags)
     host = HostEnroller.for_enrolled_host(places)
@@ -56,10 +59,7 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
     enrollment = enrollments[identity]
     if isinstance(service, LocalService) and not service.export and identity != current_identity:
         return _switch_web_server(host, service, identity, enrollments, flags)
-    has_answers = flags.yes or flags.certificate or any(flags.answers.values())
-    dialogue = TargetDialogue(
-        target=target, prompter=SettingPrompter(), flag_values=flags.answers, asks_questions=not has_answers
-    )
+    dialogue = _create_dialogue(target, flags)
     certificate_key = f"{enrollment.owner}/{get_entry_file_stem(enrollment.entry)}"
     request = TargetRequest(
         target=target,
@@ -71,19 +71,50 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
         replaces_certificate=identity != current_identity,
         is_install=False,
     )
-    plan = plan_target(request)
+    return _confirm_and_apply(
+        places, name, plan_target(request), dialogue, flags, key=request.existing_key, enrollment=enrollment
+    )
+
+
+def _change_trust_export(places: AgentInstallation, name: str, export: TrustExport, flags: ServiceChangeFlags) -> int:
+    if flags.certificate:
+        raise Conflict(
+            f"{name} has no certificate. For another issuer, run that issuer's install command with -replace"
+        )
+    target = require_target(export.target)
+    _reject_foreign_flags(name, target, flags)
+    dialogue = _create_dialogue(target, flags)
+    plan = plan_trust_target(HostEnroller.for_enrolled_host(places), dialogue, export.issuer, export.key)
+    enrollment = HostEnrollment(owner="", names=(), entry={}, token="", trusted_issuer=export.issuer)
+    return _confirm_and_apply(places, name, plan, dialogue, flags, key=export.key, enrollment=enrollment)
+
+
+def _create_dialogue(target: Target, flags: ServiceChangeFlags) -> TargetDialogue:
+    has_answers = flags.yes or flags.certificate or any(flags.answers.values())
+    return TargetDialogue(
+        target=target, prompter=SettingPrompter(), flag_values=flags.answers, asks_questions=not has_answers
+    )
+
+
+def _confirm_and_apply(
+    places: AgentInstallation,
+    name: str,
+    plan: TargetPlan,
+    dialogue: TargetDialogue,
+    flags: ServiceChangeFlags,
+    *,
+    key: str,
+    enrollment: HostEnrollment,
+) -> int:
+    """Change the service or destination that has `key` so far, and return the exit code."""
     print_lines(plan.summary)
     if flags.dry_run or not confirm(dialogue.prompter, f"Change {name} as described?", assume_yes=flags.yes):
         print("Nothing was changed.")
         return 0 if flags.dry_run else 1
-    return _apply_change(name, request, plan)
-
-
-def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
-    places = request.host.places
+    is_on_this_host = dialogue.target.group is not TargetGroup.REMOTE
     changes = [line for line in plan.summary if line.startswith(CHANGE_MARK)]
     record = HostSetupMetadata(
-        name=request.enrollment.names[0],
+        name=enrollment.title,
         web_server="",
         own=[str(path.absolute()) for path in (places.config, *plan.own_files)],
         edited=(),
@@ -91,14 +122,14 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
         was_enabled=is_agent_service_enabled(places),
         permissions=read_service_permissions(places.load_config(pull_only=True)),
         description="\n".join([f"the change of {name}, which was:", *changes]),
-        changed_service=request.existing_key if request.target.group is TargetGroup.LOCAL else "",
+        changed_service=key if is_on_this_host else "",
     )
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         result = apply_target_plan(plan, places, interruption)
-        _update_unfinished_setup(request, plan.key)
-        if request.target.group is TargetGroup.LOCAL and plan.own_files:  # a new sandbox takes effect at a start
+        _update_unfinished_setup(places, dialogue.target, enrollment, key, plan.key)
+        if is_on_this_host and plan.own_files:  # a new sandbox takes effect at a start
             restart_running_agent_service(places)
-    saved_name = request.dialogue.answers.get("name") or name
+    saved_name = dialogue.answers.get("name") or name
     print(*result.notes, f"\nThe settings of {saved_name} are saved.", *result.lines, sep="\n")
     if result.is_complete:
         return 0
@@ -108,26 +139,28 @@ def _apply_change(name: str, request: TargetRequest, plan: TargetPlan) -> int:
     return EXIT_NOT_SERVED
 
 
-def _update_unfinished_setup(request: TargetRequest, new_key: str) -> None:
+def _update_unfinished_setup(
+    places: AgentInstallation, target: Target, enrollment: HostEnrollment, old_key: str, new_key: str
+) -> None:
     """Keep `setup -retry` from bringing back the answers or the certificate that this command has replaced."""
-    places = request.host.places
-    setup = UnfinishedSetup.find_for_service(places, request.existing_key)
+    setup = UnfinishedSetup.find_for_service(places, old_key)
     if setup:
-        answers = {**setup.answers, **{question.flag: "" for question in request.target.questions}}
-        replace(setup, service_key=new_key, answers=answers, enrollment=request.enrollment).save(places)
+        answers = {**setup.answers, **{question.flag: "" for question in target.questions}}
+        replace(setup, service_key=new_key, answers=answers, enrollment=enrollment).save(places)
 
 
 def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) -> None:
     own_flags = [question.flag for question in target.questions]
+    if target.group is not TargetGroup.TRUST:
+        own_flags.insert(0, "certificate")
     for flag, value in flags.answers.items():
         if value and flag not in own_flags:
             exit_with_usage_error(
-                f"acme-manager-client service change: -{flag} does not apply to {name}: use -certificate, "
-                f"-{', -'.join(own_flags)}"
+                f"acme-manager-client service change: -{flag} does not apply to {name}: use -{', -'.join(own_flags)}"
             )
 
 
-def _get_identity(service: ServiceOrDestination, config: AgentConfig) -> str:
+def _get_identity(service: LocalService | Destination, config: AgentConfig) -> str:
     """Return the service's certificate. A destination's first certificate tests the change; empty if there is none."""
     if isinstance(service, LocalService):
         return service.identity

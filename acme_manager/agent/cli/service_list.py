@@ -12,10 +12,10 @@ from typing import Literal
 import msgspec
 import trio
 
-from acme_manager.agent.config.model import AgentConfig, Destination
+from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.outdated_hooks import describe_outdated_hook
 from acme_manager.agent.config.services import LocalService
-from acme_manager.agent.files.export_folder import list_export_file_names
+from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES, list_export_file_names
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.service_lookup import find_service, index_services
@@ -60,6 +60,8 @@ def list_services(places: AgentInstallation, names: Sequence[str], *, as_json: b
         if isinstance(service, LocalService):
             rows.append(_describe_local_service(service, config, last_checks[service.key]))
             warnings.append(describe_outdated_hook(service))
+        elif isinstance(service, TrustExport):
+            rows.append(_describe_trust_export(name, service, last_checks[service.key]))
         else:
             rows.append(_describe_destination(name, service, config, state))
     if as_json:
@@ -85,6 +87,21 @@ def _describe_local_service(service: LocalService, config: AgentConfig, last_che
         owner=f"{owner}:{service.settings.group}".removesuffix(":"),
         reload_command=service.hook or ("" if service.export else config.common.post_cmd_run),
         check=service.checks,
+        last_check=last_check.status,
+        checked_at=format_unix_seconds(last_check.checked_at) if last_check.checked_at else "",
+        detail=last_check.detail,
+    )
+
+
+def _describe_trust_export(name: str, export: TrustExport, last_check: LastCheck) -> _ListedService:
+    return _ListedService(
+        name=name,
+        kind="service",
+        certificates=(),
+        files=[str(export.folder / file_name) for file_name in TRUST_FILE_NAMES],
+        answers={"target": export.target, "issuer": export.issuer},
+        reload_command=export.post_cmd_run,
+        check=(),
         last_check=last_check.status,
         checked_at=format_unix_seconds(last_check.checked_at) if last_check.checked_at else "",
         detail=last_check.detail,

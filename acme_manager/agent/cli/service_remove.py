@@ -16,7 +16,7 @@ from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.setup_dialogue import print_lines
 from acme_manager.agent.cli.setup_undo import describe_abandoned_destination, describe_abandoned_files
 from acme_manager.agent.cli.web_server_undo import plan_web_server_undo
-from acme_manager.agent.config.model import AgentConfig, CommonSection, Destination
+from acme_manager.agent.config.model import AgentConfig, CommonSection, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.agent_files import (
@@ -33,6 +33,7 @@ from acme_manager.agent.setup.migration.removal import return_to_old_client
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
+from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.agent.state.state_file import open_state_file
@@ -58,6 +59,8 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
     editor = ConfigEditor.load(places)
     if isinstance(service, Destination):
         removal = _remove_destination(service, config, editor, places)
+    elif isinstance(service, TrustExport):
+        removal = _remove_trust_export(service, config, editor, places)
     elif service.export:
         editor.remove_item(editor.locate_service(service))
         removal = _Removal(summary=[describe_abandoned_files(service.export.folder)])
@@ -95,6 +98,17 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
     if problems:
         print("\nThe agent also reported these problems on this host:", *problems, sep="\n")
     return 0
+
+
+def _remove_trust_export(
+    export: TrustExport, config: AgentConfig, editor: ConfigEditor, places: AgentInstallation
+) -> _Removal:
+    editor.remove_item(editor.locate_trust_export(export))
+    summary = [describe_abandoned_trust_files(export)]
+    if config.trusted_issuers.count(export.issuer) == 1:
+        own_copy = places.get_certificate_dir() / f"{export.identity}.crl"
+        summary.append(f"Unless a program reads {own_copy}, delete that file, or each new CRL runs the agent's hooks.")
+    return _Removal(summary=summary)
 
 
 def _remove_destination(

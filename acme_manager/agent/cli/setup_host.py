@@ -27,8 +27,9 @@ from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
-from acme_manager.domain.targets.model import Target
+from acme_manager.domain.targets.model import Target, TargetGroup
 
 
 def main(words: Sequence[str]) -> int:
@@ -95,6 +96,13 @@ def _set_up_host(flags: SetupFlags) -> int:
     target = _select_target(flags, places)
     _reject_flags_of_other_targets(flags, target)
     session = contact_server(places, dialogue, flags)
+    is_for_trust = bool(session.setup.enrollment.trusted_issuer)
+    if is_for_trust != (target.group is TargetGroup.TRUST):
+        content = "roots and CRLs" if is_for_trust else "a certificate"
+        raise Conflict(
+            f"this install command is for {content}, which -target={target.id} does not install: run the command "
+            "with its original -target, or create an install command for this target"
+        )
     if target.id == DEFAULT_TARGET_ID:
         return run_install_command(session, dialogue, partial(plan_web_server_install, session, dialogue))
     return run_install_command(session, dialogue, partial(plan_target_install, session, target, dialogue))

@@ -42,7 +42,7 @@ class InstallPlan:
     inside its block, so that a web server is rolled back if nothing would renew its certificate.
     """
 
-    entry: EnrolledEntry
+    entry: EnrolledEntry | None  # None: the target gets no certificate
     summary: Sequence[str]
     question: str  # empty: no confirmation is needed
     config: str  # the agent's configuration for getting the certificate's files
@@ -80,16 +80,19 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
         session.enroll()
         plan.setup.save(places)
         try:
-            outcome = install_certificate_files(session.host, [plan.entry], plan.config)
-            require_installed(session.host, outcome, plan.entry, plan.certificate_files)
+            headline = f"The settings for {record.name} are saved."
+            if plan.entry:
+                outcome = install_certificate_files(session.host, [plan.entry], plan.config)
+                require_installed(session.host, outcome, plan.entry, plan.certificate_files)
+                renewal = describe_renewal(outcome, plan.entry.identity, places)
+                headline = f"The certificate for {record.name} is installed{renewal}."
             with plan.begin(interruption) as result:
                 start_agent_service(places)
         except (AcmeManagerError, OSError) as error:
             raise Conflict(f"{error}\nTo try again, run `{RETRY_COMMAND}`.") from None
     if not places.has_systemd_service:
         print(f"\n{NO_SERVICE_NOTICE}")
-    renewal = describe_renewal(outcome, plan.entry.identity, places)
-    print(*result.notes, f"\nThe certificate for {record.name} is installed{renewal}.", *result.lines, sep="\n")
+    print(*result.notes, f"\n{headline}", *result.lines, sep="\n")
     if not result.is_complete:
         return EXIT_NOT_SERVED
     print_lines(renewals.stop_renewals(places, superseded, keeps_hooks=True))
@@ -112,7 +115,7 @@ def build_undo_record(places: AgentInstallation, name: str, own_files: Sequence[
 
 def _build_plan_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
     return replace(
-        build_undo_record(places, plan.setup.enrollment.names[0], plan.own_files),
+        build_undo_record(places, plan.setup.enrollment.title, plan.own_files),
         web_server=plan.reloaded_web_server,
         edited=[str(path) for path in plan.web_server_files],
         uses=plan.certificate_files,

@@ -22,6 +22,7 @@ from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest, TargetResult
 from acme_manager.agent.setup.targets.remote.plan import plan_destination
+from acme_manager.agent.setup.targets.trust import plan_trust_target
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -41,6 +42,8 @@ def plan_target_install(session: SetupSession, target: Target, prompter: Setting
     dialogue = TargetDialogue(
         target=target, prompter=prompter, flag_values=session.flags.answers, earlier_values=session.setup.answers
     )
+    if target.group is TargetGroup.TRUST:
+        return _plan_trust_install(session, dialogue)
     entry = host.choose_entry(enrollment)
     request = TargetRequest(
         target=target,
@@ -61,6 +64,21 @@ def plan_target_install(session: SetupSession, target: Target, prompter: Setting
         begin=partial(_apply_plan, plan, host.places),
         own_files=plan.own_files,
         switches_local_service=isinstance(plan, LocalTargetPlan) and bool(plan.settings.check),
+    )
+
+
+def _plan_trust_install(session: SetupSession, dialogue: TargetDialogue) -> InstallPlan:
+    setup = session.setup
+    issuer = setup.enrollment.trusted_issuer
+    plan = plan_trust_target(session.host, dialogue, issuer, setup.service_key, replaces_issuer=setup.replace)
+    return InstallPlan(
+        entry=None,
+        summary=["", *plan.summary],
+        question=f"Install the roots and CRLs of {issuer} as described?",
+        config="",
+        setup=replace(setup, target=dialogue.target.id, answers=dialogue.retry_values),
+        begin=partial(_apply_plan, plan, session.host.places),
+        own_files=plan.own_files,
     )
 
 

@@ -39,6 +39,7 @@ from acme_manager.agent.setup.service_permissions import ServicePermissions, res
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.remote.moves import follow_moved_destinations
+from acme_manager.agent.setup.targets.trust import deploy_trust_export, describe_abandoned_trust_files
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
@@ -144,7 +145,8 @@ def _list_service_certificates(config: AgentConfig) -> set[tuple[str, str]]:
     destinations = {
         (name, entry.identity) for name in config.destinations for entry in list_delivered_entries(config, name)
     }
-    return destinations | {(service.key, service.identity) for service in list_local_services(config)}
+    trust_exports = {(export.key, export.identity) for export in config.trust_exports}
+    return destinations | trust_exports | {(service.key, service.identity) for service in list_local_services(config)}
 
 
 def _verify_restored_services(
@@ -166,6 +168,13 @@ def _verify_restored_services(
             print_lines(result.lines)
             if not result.is_complete:
                 print(describe_next_verification(service.key))
+                exit_code = EXIT_NOT_SERVED
+    for export in config.trust_exports:
+        if export.key in keys:
+            print(f"\nUpdating {export.name} with its previous settings:", flush=True)
+            result = deploy_trust_export(HostEnroller.for_enrolled_host(places), export, force_hook=False)
+            print_lines(result.lines)
+            if not result.is_complete:
                 exit_code = EXIT_NOT_SERVED
     return exit_code
 
@@ -282,6 +291,9 @@ def _print_removed_targets(before: AgentConfig | None, after: AgentConfig | None
         return
     for folder in sorted(_list_export_folders(before) - _list_export_folders(after)):
         print(f"\n{describe_abandoned_files(folder)}")
+    for export in before.trust_exports:
+        if export.key not in after.trust_exports_by_key:
+            print(f"\n{describe_abandoned_trust_files(export)}")
     for name in sorted(before.destinations.keys() - after.destinations.keys()):
         print(f"\n{describe_abandoned_destination(name)}")
 

@@ -12,14 +12,14 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec.structs import replace
 
 from acme_manager.agent.commands.tables import StatusRow, build_status_row, days_until, print_certificate_table
-from acme_manager.agent.config.model import AgentConfig, KeyRenewal
+from acme_manager.agent.config.model import AgentConfig, KeyRenewal, trust_files_identity
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.phases.prepared_run import PreparedRun
 from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import AgentState, DeliveryStage, DestinationDeliveryState
 from acme_manager.agent.steps.installer import rotates_keys
-from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity
+from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.errors import InvalidRequest

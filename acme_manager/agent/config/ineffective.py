@@ -62,6 +62,7 @@ def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]
         for export_index, export in enumerate(entry.exports):
             for key, message in _find_ineffective_export_settings(export, config.common):
                 yield ("certificate", index, "exports", export_index, key), message
+    yield from _find_ineffective_trust_exports(config)
     used_destinations = {name for entry in config.certificates for name in entry.destinations}
     for index, name in enumerate(config.destinations):
         if name not in used_destinations:
@@ -71,6 +72,14 @@ def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]
             )
     if config.vault is not None and not config.installs_any and "certificate_backup" not in raw_common:
         yield ("storage", "vault"), "has no effect: keys are only backed up with 'certificate_backup: true' in 'common'"
+
+
+def _find_ineffective_trust_exports(config: AgentConfig) -> Iterator[SettingError]:
+    for index, trust_export in enumerate(config.trust_exports):
+        if trust_export.post_cmd_run and not config.common.cmd_enabled:
+            yield ("trust_exports", index, "post_cmd_run"), _NEEDS_COMMANDS
+        elif not (trust_export.post_cmd_run or trust_export.rereads_crls):
+            yield ("trust_exports", index), "needs 'post_cmd_run': without a reload, the service admits revoked clients"
 
 
 def find_ineffective_flags(flags: AgentFlags) -> Iterator[str]:
@@ -132,6 +141,7 @@ def _find_ineffective_command_settings(config: AgentConfig) -> Iterator[_KeyWarn
     has_post_command = common.post_cmd_run or any(
         entry.post_cmd_run or any(export.post_cmd_run for export in entry.exports) for entry in config.certificates
     )
+    has_post_command = has_post_command or any(export.post_cmd_run for export in config.trust_exports)
     if _list_non_default_keys(common, ["pre_cmd_timeout"]) and not common.pre_cmd_run:
         yield "pre_cmd_timeout", "has no effect: set 'pre_cmd_run', or remove this setting"
     if _list_non_default_keys(common, ["post_cmd_timeout"]) and not (has_post_command or common.reload):

@@ -29,10 +29,12 @@ from acme_manager.agent.config.model import (
     OWNERSHIP_SETTINGS,
     REQUEST_SETTINGS,
     AgentConfig,
+    CertificateExport,
     CommonSection,
     ConfiguredCertificate,
     Destination,
     InstallEntry,
+    TrustExport,
     parse_unquoted_file_mode,
 )
 from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
@@ -74,7 +76,7 @@ from acme_manager.domain.renewal.plan import parse_renewal_window
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
 _DOMAIN_NAME_KEYS = ("domain", "san")  # characters pasted around a name are stripped, so they cause no warning
-_TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "storage")
+_TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "trust_exports", "storage")
 _SECTION_CLASSES = {"common": CommonSection, "certificate": ConfiguredCertificate, "destinations": Destination}
 _MAX_MODE = 0o777  # earlier releases accepted every number up to this one as a mode
 _log = structlog.get_logger(__name__)
@@ -125,6 +127,8 @@ def load_agent_config(
     common = reader.read_section(("common",), top_level.get("common"), CommonSection)
     certificates = _read_certificate_sections(reader, top_level.get("certificate"), common or CommonSection())
     destinations = _read_destination_sections(reader, top_level.get("destinations"))
+    read_trust_export = partial(reader.read_section, section_class=TrustExport)
+    trust_exports = dict(reader.read_section_list("trust_exports", top_level.get("trust_exports"), read_trust_export))
     storage = reader.filter_known_keys(("storage",), top_level.get("storage"), ("vault",))
     vault = None
     if storage.get("vault"):
@@ -145,10 +149,16 @@ def load_agent_config(
             reader.errors += reader.add_file_positions(
                 _validate_destination_references(common, certificates, destinations)
             )
-            reader.errors += reader.add_file_positions(_validate_exports(common, certificates))
+            reader.errors += reader.add_file_positions(_validate_exports(common, certificates, trust_exports))
     if reader.errors or common is None:
         raise ConfigInvalid(str(path), reader.errors)
-    config = AgentConfig(common=common, certificates=tuple(certificates), vault=vault, destinations=destinations)
+    config = AgentConfig(
+        common=common,
+        certificates=tuple(certificates),
+        vault=vault,
+        destinations=destinations,
+        trust_exports=tuple(trust_exports.values()),
+    )
     if pull:
         config = config.as_pull_only()
     reader.strict_warnings += reader.add_file_positions(find_destination_conflicts(config.certificates, destinations))
@@ -304,20 +314,26 @@ def _validate_destination_references(
             )
 
 
-def _validate_exports(common: CommonSection, certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
+def _validate_exports(
+    common: CommonSection, certificates: Sequence[ConfiguredCertificate], trust_exports: Mapping[KeyPath, TrustExport]
+) -> Iterator[SettingError]:
+    exports: dict[KeyPath, CertificateExport | TrustExport] = {
+        ("certificate", entry_index, "exports", index): export
+        for entry_index, certificate in enumerate(certificates)
+        for index, export in enumerate(certificate.exports)
+    }
+    exports.update(trust_exports)
     folders = set()
-    for entry_index, certificate in enumerate(certificates):
-        for index, export in enumerate(certificate.exports):
-            steps = ("certificate", entry_index, "exports", index)
-            if common.certificate_dir is None:
-                yield steps, "needs 'certificate_dir' in 'common', where the certificate is installed first"
-            elif export.folder.is_relative_to(common.certificate_dir):
-                yield (*steps, "folder"), "must be outside 'certificate_dir'"
-            if export.folder in folders:
-                yield (*steps, "folder"), "is already the folder of another export: give each export its own folder"
-            folders.add(export.folder)
-            if problem := _describe_command_syntax_error(export.post_cmd_run, common):
-                yield (*steps, "post_cmd_run"), problem
+    for steps, export in exports.items():
+        if common.certificate_dir is None:
+            yield steps, "needs 'certificate_dir' in 'common', where the certificate is installed first"
+        elif export.folder.is_relative_to(common.certificate_dir):
+            yield (*steps, "folder"), "must be outside 'certificate_dir'"
+        if export.folder in folders:
+            yield (*steps, "folder"), "is already the folder of another export: give each export its own folder"
+        folders.add(export.folder)
+        if problem := _describe_command_syntax_error(export.post_cmd_run, common):
+            yield (*steps, "post_cmd_run"), problem
 
 
 def _validate_certificate_settings(

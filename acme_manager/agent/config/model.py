@@ -39,6 +39,8 @@ from acme_manager.domain.certificates.names import (
     parse_san_leniently,
 )
 from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME, validate_host_name
+from acme_manager.domain.targets.catalogue import load_targets, require_target
+from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.domain.times import parse_prometheus_duration
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
@@ -108,6 +110,37 @@ class CertificateExport:
     group: Annotated[str, _parse_name_or_id] = ""  # may read the key
     post_cmd_run: str = ""  # after the files in the folder have changed
     check: Annotated[str, parse_check_addresses] = ""
+
+
+@attrs.frozen(kw_only=True)
+class TrustExport:
+    """`trust_exports[]`: a folder with an issuer's roots and CRLs, for one service that checks client certificates."""
+
+    issuer: Annotated[str, _parse_path_safe_name]
+    target: Annotated[str, _parse_trust_target]
+    service: Annotated[str, parse_service_name] = attrs.Factory(attrgetter("target"), takes_self=True)
+    folder: Annotated[Path, _parse_export_folder]
+    post_cmd_run: str = ""  # after a change of the files that the service does not notice
+
+    @property
+    def key(self) -> str:
+        """The key of the service's state, like `LocalService.key`."""
+        return str(self.folder)
+
+    @property
+    def name(self) -> str:
+        """The name for people and commands, which differs from that of the service's own certificate."""
+        return f"{self.service}-clients"
+
+    @property
+    def identity(self) -> str:
+        """The identity of the issuer's trust files."""
+        return trust_files_identity(self.issuer)
+
+    @property
+    def rereads_crls(self) -> bool:
+        """Whether the service loads new CRLs without its hook."""
+        return require_target(self.target).rereads_crls
 
 
 @attrs.frozen(kw_only=True)
@@ -251,6 +284,7 @@ class AgentConfig:
     certificates: tuple[ConfiguredCertificate, ...] = ()
     vault: VaultConfig | None = None
     destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # by name
+    trust_exports: tuple[TrustExport, ...] = ()
     installs_all: bool = False  # also install the readable certificates that have no entry
 
     def as_pull_only(self) -> AgentConfig:
@@ -277,6 +311,21 @@ class AgentConfig:
     def certificates_by_identity(self) -> Mapping[str, ConfiguredCertificate]:
         """The certificates by identity."""
         return {certificate.identity: certificate for certificate in self.certificates}
+
+    @cached_property
+    def trust_exports_by_key(self) -> Mapping[str, TrustExport]:
+        """The services that check client certificates, by key."""
+        return {export.key: export for export in self.trust_exports}
+
+    @property
+    def trusted_issuers(self) -> Sequence[str]:
+        """The issuers whose roots and CRLs this host needs."""
+        return [*self.common.trust, *(export.issuer for export in self.trust_exports)]
+
+
+def trust_files_identity(issuer: str) -> str:
+    """Return the identity of an issuer's trust files. No certificate has it, because domains are in lower case."""
+    return f"{issuer}/CA"
 
 
 def get_certificate_names(certificate: ConfiguredCertificate | Certificate) -> frozenset[str]:
@@ -372,6 +421,13 @@ def _parse_export_folder(value: Any) -> Path:
     return folder
 
 
+def _parse_trust_target(value: Any) -> str:
+    target_ids = [target.id for target in load_targets(TargetGroup.TRUST)]
+    if value not in target_ids:
+        raise ValueError(f"must be one of {', '.join(target_ids)}")
+    return str(value)
+
+
 def parse_service_name(value: Any) -> str:
     """Parse the name of a service on this host, which may be that of a container or a systemd unit."""
     if not re.fullmatch(r"\w[\w.@:-]{0,99}", readers.read_nonempty_string(value), re.ASCII):
@@ -443,5 +499,6 @@ register_required_keys(
         "folder": "the absolute path of a folder",
         "issuer": "the name of an issuer on the server",
         "program": "the name of a built-in deployment program such as ssh, or the absolute path of your own program",
+        "target": "the kind of service, such as openvpn",
     },
 )

@@ -1,4 +1,4 @@
-"""Writes a certificate's files into the folder of one service. Everything here blocks.
+"""Writes a certificate's files, or an issuer's roots and CRLs, into the folder of one service. Everything here blocks.
 
 The service's user may control the folder. So no symbolic link is followed, and files are replaced instead of rewritten.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
@@ -17,7 +17,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import CertificateExport, CertificateFileFormat, ConfiguredCertificate
+from acme_manager.agent.config.model import CertificateExport, CertificateFileFormat, ConfiguredCertificate, TrustExport
 from acme_manager.agent.files.folders import acquire_folder_lock
 from acme_manager.agent.files.formats import (
     FORMATS_WITH_PRIVATE_KEY,
@@ -43,8 +43,13 @@ _FILE_NAMES = {
     CertificateFileFormat.JKS: "keystore.jks",
     CertificateFileFormat.DER: "cert.der",
 }
+_ROOTS_FILE_NAME = "ca.pem"
+_CRL_FILE_NAME = "crl.pem"
+_ROOTS_AND_CRL_FILE_NAME = "ca-and-crl.pem"
+TRUST_FILE_NAMES = (_ROOTS_FILE_NAME, _CRL_FILE_NAME, _ROOTS_AND_CRL_FILE_NAME)
 _RECORD_FILE_NAME = ".acme-manager-export.json"
 _FOLDER_MODE = 0o755
+_ENTER_BY_ALL = 0o111
 _MAX_FILE_BYTES = 1 << 20
 _KEY_MODE = 0o600
 _KEY_MODE_WITH_GROUP = 0o640
@@ -68,7 +73,7 @@ def list_export_file_names(export: CertificateExport) -> list[str]:
 def require_usable_export_folder(export: CertificateExport) -> None:
     """Raise InstallRefused or OSError if the files can't be exported safely. Changes nothing."""
     with suppress(FileNotFoundError), _open_folder(export.folder, create=False) as folder:
-        _require_no_foreign_files(folder, export)
+        _require_no_foreign_files(folder, export.folder, list_export_file_names(export))
 
 
 def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: datetime) -> bool:
@@ -81,7 +86,7 @@ def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: 
     settings = ConfiguredCertificate(domain=domain, issuer="", format_password=export.format_password)
     formats = _get_formats_by_name(export)
     with _open_folder(export.folder, create=True) as folder:
-        _require_no_foreign_files(folder, export)
+        _require_no_foreign_files(folder, export.folder, list_export_file_names(export))
         record = _read_record(folder)
         if _has_contents(folder, formats, parts, settings) and not _is_ownership_outdated(folder, export, record, ids):
             if record.ownership != ids:
@@ -99,7 +104,49 @@ def write_export(export: CertificateExport, parts: PemBundle, domain: str, now: 
     return True
 
 
-def is_reload_pending(export: CertificateExport) -> bool:
+def require_usable_trust_folder(path: Path) -> None:
+    """Raise InstallRefused or OSError if a folder has foreign files, or if some user can't enter the folder.
+
+    OpenVPN reads the CRLs after it has dropped its privileges. If that fails, OpenVPN keeps using the earlier CRLs.
+    """
+    with suppress(FileNotFoundError), _open_folder(path, create=False) as folder:
+        _require_no_foreign_files(folder, path, TRUST_FILE_NAMES)
+    for ancestor in filter(Path.exists, (path, *path.parents)):
+        if ancestor.stat().st_mode & _ENTER_BY_ALL != _ENTER_BY_ALL:
+            raise InstallRefused(
+                f"not all users can enter {ancestor}, so the service may miss new CRLs and admit revoked clients: "
+                f"choose another folder, or run `chmod a+x {ancestor}`"
+            )
+
+
+def write_trust_export(export: TrustExport, roots_pem: str, crls_pem: str) -> bool:
+    """Bring the folder up to date, and return True if that change needs a reload. Raises InstallRefused and OSError."""
+    contents = {
+        _CRL_FILE_NAME: crls_pem.encode(),
+        _ROOTS_FILE_NAME: roots_pem.encode(),
+        _ROOTS_AND_CRL_FILE_NAME: (roots_pem + crls_pem).encode(),
+    }
+    with _open_folder(export.folder, create=True) as folder:
+        _require_no_foreign_files(folder, export.folder, contents)
+        changed = {name: content for name, content in contents.items() if not _has_public_file(folder, name, content)}
+        if not changed:
+            return False
+        needs_reload = _ROOTS_FILE_NAME in changed or not export.rereads_crls
+        record = _read_record(folder)
+        record = replace(record, files=record.files.union(contents), needs_reload=record.needs_reload or needs_reload)
+        _write_record(folder, record)
+        _replace_files(folder, changed, dict.fromkeys(changed, _NEW_FILE_PERMISSIONS.with_mode(_PUBLIC_MODE)), (-1, -1))
+    return needs_reload
+
+
+def _has_public_file(folder: int, name: str, content: bytes) -> bool:
+    with _open_regular_file(folder, name) as file:
+        if file is None or stat.S_IMODE(os.fstat(file.fileno()).st_mode) != _PUBLIC_MODE:
+            return False
+        return file.read(len(content) + 1) == content
+
+
+def is_reload_pending(export: CertificateExport | TrustExport) -> bool:
     """Return whether the service has yet to load the files. Raises InstallRefused and OSError.
 
     The mark is written before the files, so it outlasts a crash, a lost state file and a change of the agent's release.
@@ -108,7 +155,7 @@ def is_reload_pending(export: CertificateExport) -> bool:
         return _read_record(folder).needs_reload
 
 
-def mark_export_as_loaded(export: CertificateExport) -> None:
+def mark_export_as_loaded(export: CertificateExport | TrustExport) -> None:
     """Record that the service has loaded the files. Raises InstallRefused and OSError."""
     with _open_folder(export.folder, create=False) as folder:
         _write_record(folder, replace(_read_record(folder), needs_reload=False))
@@ -224,12 +271,12 @@ def _open_folder(path: Path, *, create: bool) -> Iterator[int]:
         yield folder
 
 
-def _require_no_foreign_files(folder: int, export: CertificateExport) -> None:
+def _require_no_foreign_files(folder: int, path: Path, names: Iterable[str]) -> None:
     own_files = _read_record(folder).files
-    for name in list_export_file_names(export):
+    for name in names:
         if name not in own_files and _stat_file(folder, name):
             raise InstallRefused(
-                f"{export.folder / name} was not written by the agent: move that file away, or choose another folder"
+                f"{path / name} was not written by the agent: move that file away, or choose another folder"
             )
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 
+from acme_manager.agent.config.model import TrustExport
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 
 _LOG_ADVICE = "see the agent's log for the command's output"
 # The two forms of the reload command that `setup` writes.
@@ -21,3 +23,8 @@ def describe_failed_reload(command_line: str, error: str) -> str:
     if f"`{test_command}` failed" in output:
         return f"{match[1]}'s configuration is invalid: run `{test_command}`, and fix the errors"
     return f"{summary}: test the configuration with `{test_command}`, and {_LOG_ADVICE}"
+
+
+def describe_failed_trust_reload(export: TrustExport, reason: str) -> str:
+    """Return the stored reason for a failed hook, with its effect on a service that checks client certificates."""
+    return reason.replace(FAILED_RELOAD_ERROR, f"{export.name} may admit revoked clients or refuse valid clients", 1)

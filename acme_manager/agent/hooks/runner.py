@@ -72,6 +72,12 @@ class HookRunner:
         """The configured services, by key."""
         return {service.key: service for service in list_local_services(self.context.config)}
 
+    @cached_property
+    def own_commands(self) -> Mapping[str, str]:
+        """The hook of each service by key, including the services that check client certificates."""
+        commands = {key: service.hook for key, service in self.services.items()}
+        return commands | {export.key: export.post_cmd_run for export in self.context.config.trust_exports}
+
     @property
     def common(self) -> CommonSection:
         """The `common` section of the configuration, which has the hook settings."""
@@ -99,7 +105,8 @@ class HookRunner:
 
     def get_identity(self, key: str) -> str:
         """Return the identity of a service's certificate. Files without an entry have their identity as the key."""
-        return self.services[key].identity if key in self.services else key
+        service = self.services.get(key) or self.context.config.trust_exports_by_key.get(key)
+        return service.identity if service else key
 
     def has_command(self, key: str) -> bool:
         """Return whether deploying a service runs any command."""
@@ -143,8 +150,7 @@ class HookRunner:
         }
         self.attempted.update(deployments)
         await self.save_deployments(deployments)
-        own_commands = {key: service.hook for key, service in self.services.items()}
-        hooks_by_command = group_deployments_by_command(deployments, own_commands, self.common.post_cmd_run)
+        hooks_by_command = group_deployments_by_command(deployments, self.own_commands, self.common.post_cmd_run)
         for command_line, hooks_by_key in hooks_by_command.items():
             command = self._build_command_if_enabled(command_line, self.common.post_cmd_timeout)
             error = await self._run_and_record_post_command(command, hooks_by_key)
@@ -229,7 +235,7 @@ class HookRunner:
         self._errors.append(_PostCommandError(message, rolled_back.keys()))
 
     def _get_first_command_line(self, key: str) -> str:
-        own_command = self.services[key].hook if key in self.services else ""
+        own_command = self.own_commands.get(key, "")
         return own_command if own_command or is_export_key(key) else self.common.post_cmd_run
 
     async def save_deployments(self, deployments: Mapping[str, LocalDeploymentState | None]) -> None:

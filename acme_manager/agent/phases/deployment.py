@@ -14,9 +14,15 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import CertificateExport
+from acme_manager.agent.config.model import CertificateExport, TrustExport
 from acme_manager.agent.config.services import LocalService
-from acme_manager.agent.files.export_folder import is_reload_pending, mark_export_as_loaded, write_export
+from acme_manager.agent.files.export_folder import (
+    is_reload_pending,
+    mark_export_as_loaded,
+    require_usable_trust_folder,
+    write_export,
+    write_trust_export,
+)
 from acme_manager.agent.files.install import InstallRefused, validate_key_and_chain
 from acme_manager.agent.hooks.runner import HookRunner
 from acme_manager.agent.monitoring.manual_steps import build_certificate_step
@@ -27,6 +33,7 @@ from acme_manager.agent.state.local_deployments import (
     is_export_key,
     update_deployments_after_verification,
 )
+from acme_manager.agent.trust.trust_store import read_installed_trust
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.agent.verification.verifier import DeploymentVerifier
@@ -71,7 +78,7 @@ class ServiceDeployer:
         self._identities_to_verify = identities_to_verify
         self._request = request
         self._write_errors: dict[str, str] = {}  # by service key
-        self._unloaded_exports: dict[str, CertificateExport] = {}  # by service key
+        self._unloaded_exports: dict[str, CertificateExport | TrustExport] = {}  # by service key
 
     async def verify_before_retries(self) -> None:
         """Verify the services if a hook is about to be repeated, because the last attempt may have worked meanwhile."""
@@ -91,7 +98,7 @@ class ServiceDeployer:
         await self._verifier.record_tls_versions(self._context.config, hooks.due_deployments.keys())
         services = hooks.services.values()
         written = await self._write_exports([service for service in services if not service.certificate.rollback])
-        await hooks.run_post_commands(written)
+        await hooks.run_post_commands({*written, *await self._write_trust_exports()})
         # These exports must not get a version that the hooks above have rolled back.
         written = await self._write_exports([service for service in services if service.certificate.rollback])
         await hooks.run_post_commands(written)
@@ -139,7 +146,7 @@ class ServiceDeployer:
                 error=self._write_errors.get(key) or "; ".join(self._hooks.list_post_command_errors(key)),
                 checks=verification.services[key].checks if key in verification.services else {},
             )
-            for key in self._hooks.services
+            for key in self._hooks.own_commands
         }
 
     @property
@@ -150,7 +157,7 @@ class ServiceDeployer:
         state = self._context.state
         if sum(listing.host == state.host for listing in state.configurations.values()) > 1:
             return  # an export may belong to another agent of this host
-        removed = filter(is_export_key, self._deployments.keys() - self._hooks.services.keys())
+        removed = filter(is_export_key, self._deployments.keys() - self._hooks.own_commands.keys())
         await self._hooks.save_deployments(dict.fromkeys(removed))
 
     async def _write_exports(self, services: Sequence[LocalService]) -> Collection[str]:
@@ -170,11 +177,34 @@ class ServiceDeployer:
         await trio.to_thread.run_sync(validate_key_and_chain, parts.certificate, parts.chain, parts.key)
         write = partial(write_export, export, parts, service.certificate.domain, self._context.clock.now())
         has_changed = await run_folder_io_in_thread(export.folder, write, timeout=_FOLDER_TIMEOUT_SECONDS)
-        if await run_folder_io_in_thread(export.folder, is_reload_pending, export, timeout=_FOLDER_TIMEOUT_SECONDS):
-            self._unloaded_exports[service.key] = export
-            if has_changed or not self._hooks.has_hooks_left(service.key):
-                await self._hooks.save_deployments({service.key: build_due_deployment(service.key)})
+        await self._schedule_pending_reload(service.key, export, has_changed=has_changed)
         return True
+
+    async def _write_trust_exports(self) -> Collection[str]:
+        """Update the services' roots and CRLs, and return the keys of the exports whose files are current."""
+        written = set()
+        certificate_dir = self._context.common.certificate_dir
+        for export in self._context.config.trust_exports:
+            assert certificate_dir is not None
+            with self._recording_write_error(export.key):
+                roots, crls = await trio.to_thread.run_sync(read_installed_trust, certificate_dir, export.issuer)
+                write = partial(write_trust_export, export, roots, crls)
+                has_changed = await run_folder_io_in_thread(export.folder, write, timeout=_FOLDER_TIMEOUT_SECONDS)
+                await self._schedule_pending_reload(export.key, export, has_changed=has_changed)
+                written.add(export.key)
+                # This check comes last, because the service may be able to read the new CRLs anyway.
+                await run_folder_io_in_thread(
+                    export.folder, require_usable_trust_folder, export.folder, timeout=_FOLDER_TIMEOUT_SECONDS
+                )
+        return written
+
+    async def _schedule_pending_reload(
+        self, key: str, export: CertificateExport | TrustExport, *, has_changed: bool
+    ) -> None:
+        if await run_folder_io_in_thread(export.folder, is_reload_pending, export, timeout=_FOLDER_TIMEOUT_SECONDS):
+            self._unloaded_exports[key] = export
+            if has_changed or not self._hooks.has_hooks_left(key):
+                await self._hooks.save_deployments({key: build_due_deployment(key)})
 
     async def _mark_loaded_exports(self) -> None:
         for key, export in list(self._unloaded_exports.items()):

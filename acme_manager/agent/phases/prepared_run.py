@@ -13,6 +13,7 @@ from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
+from acme_manager.agent.hooks.reload_advice import describe_failed_trust_reload
 from acme_manager.agent.planning.model import (
     FailedServerQuery,
     PlanInput,
@@ -52,6 +53,11 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
         for service in list_local_services(self.context.config) if failures else ():
             if service.export and service.key in failures:
                 reasons.setdefault(service.identity, []).append(f"{failures[service.key]} (service {service.name})")
+        for export in self.context.config.trust_exports:
+            if export.key in failures:
+                reasons.setdefault(export.identity, []).append(
+                    describe_failed_trust_reload(export, failures[export.key])
+                )
         return {identity: "; ".join(texts) for identity, texts in reasons.items()}
 
     @property

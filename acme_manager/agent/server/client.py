@@ -126,6 +126,12 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     uid: str = ""  # of the certificate; older servers do not send it
     readable_certificates: Sequence[Certificate] | None = None  # with the host's existing token; None: no token
     staging: bool = False  # the certificate is from a staging CA; older servers do not send it
+    trusted_issuer: str = ""  # the host gets this issuer's roots and CRLs, instead of a certificate
+
+    @property
+    def title(self) -> str:
+        """What the setup is for."""
+        return f"the clients of {self.trusted_issuer}" if self.trusted_issuer else self.names[0]
 
 
 class ServerClient:
@@ -634,6 +640,7 @@ def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:
         key_type,
         document.get("uid", ""),
         staging=document.get("staging") is True,
+        trusted_issuer=document.get("trusted_issuer", ""),
     )
 
 

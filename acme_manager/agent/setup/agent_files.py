@@ -233,6 +233,17 @@ class AgentInstallation:
             for path in paths
         ]
 
+    def render_new_config(self, common_settings: Mapping[str, Any]) -> str:
+        """Return the configuration text of a new host, which has only the section `common`."""
+        common = {"certificate_dir": f"{self.get_certificate_dir()}/", "cmd_enabled": True, **common_settings}
+        return yaml.safe_dump({"common": common}, sort_keys=False)
+
+    def require_commands_enabled(self) -> None:
+        """Raise Conflict if the agent would not run a service's hook."""
+        common = self._load_common_settings()
+        if common and not common.cmd_enabled:
+            raise Conflict(f"the agent can't reload the service: set 'cmd_enabled: true' in 'common' of {self.config}")
+
     def render_config_with_certificates(
         self,
         entries: Sequence[Mapping[str, Any]],
@@ -247,10 +258,7 @@ class AgentInstallation:
         """
         common = self._load_common_settings()
         if common is None:
-            content = {
-                "common": {"certificate_dir": f"{self.get_certificate_dir()}/", "cmd_enabled": True, **common_settings}
-            }
-            text = f"{yaml.safe_dump(content, sort_keys=False)}certificate:\n{format_config_entry_as_yaml(entries[0])}"
+            text = f"{self.render_new_config(common_settings)}certificate:\n{format_config_entry_as_yaml(entries[0])}"
         elif not common.cmd_enabled and any("post_cmd_run" in entry for entry in entries):
             raise Conflict(
                 f"the agent can't reload the web server: set 'cmd_enabled: true' in 'common' of {self.config}"

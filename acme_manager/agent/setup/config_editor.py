@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 
+from acme_manager.agent.config.model import TrustExport
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.common.config.document import KeyPath, load_yaml_text
@@ -35,7 +36,9 @@ class ConfigEditor:
         identities = list(places.load_config(pull_only=True).certificates_by_identity)
         if identity and identity not in identities:
             return cls(places.render_config_with_certificates([{"install": identity}], {}), [*identities, identity])
-        return cls(read_text_file(places.config), identities)
+        return cls(
+            read_text_file(places.config) if places.config.exists() else places.render_new_config({}), identities
+        )
 
     def locate_entry(self, identity: str) -> KeyPath:
         """Return the path of a certificate's entry."""
@@ -48,6 +51,11 @@ class ConfigEditor:
             return entry_path
         exports = self._read_items((*entry_path, "exports"))
         return next(path for path, export in exports.items() if Path(export["folder"]) == service.export.folder)
+
+    def locate_trust_export(self, export: TrustExport) -> KeyPath:
+        """Return the path of a service that checks client certificates."""
+        items = self._read_items(("trust_exports",))
+        return next(path for path, item in items.items() if Path(item["folder"]) == export.folder)
 
     def locate_destination(self, name: str) -> KeyPath:
         """Return the path of a destination's definition."""

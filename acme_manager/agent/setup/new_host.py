@@ -89,6 +89,8 @@ async def fetch_readable_certificates(url: str, tls: AgentFlags, token: str, fol
 
 def refresh_enrollment(enrollment: HostEnrollment, readable: Sequence[Certificate]) -> HostEnrollment:
     """Return an earlier enrollment with the certificate's current names and key type. Raises Conflict."""
+    if enrollment.trusted_issuer:
+        return enrollment
     name = get_entry_file_stem(enrollment.entry)
     for certificate in readable:
         if certificate.key == f"{enrollment.owner}/{name}":

@@ -5,12 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping
 
-from acme_manager.agent.config.model import AgentConfig, Destination
+from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.common.errors import NotFound
 
 SERVICE_COMMAND = "sudo acme-manager-client service"
-ServiceOrDestination = LocalService | Destination
+ServiceOrDestination = LocalService | TrustExport | Destination
 
 
 def index_services(config: AgentConfig) -> Mapping[str, ServiceOrDestination]:
@@ -18,6 +18,8 @@ def index_services(config: AgentConfig) -> Mapping[str, ServiceOrDestination]:
     by_name: dict[str, ServiceOrDestination] = {
         service.name: service for service in list_local_services(config) if not service.is_source_only
     }
+    for export in config.trust_exports:
+        by_name[export.key if export.name in by_name else export.name] = export
     for name, destination in config.destinations.items():
         by_name[f"{name}@destination" if name in by_name else name] = destination
     return by_name
@@ -36,6 +38,7 @@ def find_service(config: AgentConfig, name: str, *, includes_unlisted: bool = Fa
     }
     by_qualified_name = {get_qualified_name(service): service for service in by_key.values() if not service.export}
     service = by_name.get(name) or by_qualified_name.get(name) or by_key.get(name.rstrip("/"))
+    service = service or config.trust_exports_by_key.get(name.rstrip("/"))
     if service is None:
         advice = f"choose one of {', '.join(by_name)}" if by_name else "run an install command first"
         raise NotFound(f"this host has no service or destination '{name}': {advice}")
@@ -50,7 +53,7 @@ def get_qualified_name(service: LocalService) -> str:
 
 def get_service_key(service: ServiceOrDestination) -> str:
     """Return what identifies a service or a destination, whatever else this host has."""
-    return service.key if isinstance(service, LocalService) else service.name
+    return service.name if isinstance(service, Destination) else service.key
 
 
 def describe_next_verification(key: str) -> str:

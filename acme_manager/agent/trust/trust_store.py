@@ -19,9 +19,10 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent.config.model import trust_files_identity
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.folders import create_folder_with_parents
-from acme_manager.agent.files.install import read_text_or_empty
+from acme_manager.agent.files.install import InstallRefused, read_text_or_empty
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.local_deployments import LocalDeploymentState
@@ -53,7 +54,7 @@ class TrustFileUpdater:
     _failed_issuers: set[str] = attrs.field(factory=set, init=False)
 
     async def update_all_issuers(self, context: RunContext) -> Sequence[ManualStep]:
-        """Update the files of the issuers in `trust`, and return the problems.
+        """Update the files of the issuers in `trust` and `trust_exports`, and return the problems.
 
         Files of issuers that are no longer configured are updated too, because a service may still use them.
         """
@@ -63,12 +64,12 @@ class TrustFileUpdater:
         problems = list[ManualStep]()
         self._failed_issuers.clear()
         installed_issuers = await trio.to_thread.run_sync(_list_issuers_with_installed_crl, common.certificate_dir)
-        for issuer in dict.fromkeys((*common.trust, *installed_issuers)):
+        for issuer in dict.fromkeys((*context.config.trusted_issuers, *installed_issuers)):
             try:
                 reasons = await _update_issuer_trust_files(context, common.certificate_dir / issuer, issuer)
             except (ServerUnavailable, ServerRejectedRequest, OSError) as error:
                 self._failed_issuers.add(issuer)
-                reasons = [str(error)] if issuer in common.trust else []
+                reasons = [str(error)] if issuer in context.config.trusted_issuers else []
             if reasons:
                 self._failed_issuers.add(issuer)
             problems += [_build_trust_step(issuer, reason) for reason in reasons]
@@ -86,9 +87,13 @@ class TrustFileUpdater:
         return tuple(attrs.evolve(crl, update_failed=crl.issuer in self._failed_issuers) for crl in crls)
 
 
-def trust_files_identity(issuer: str) -> str:
-    """Return the identity of an issuer's trust files. No certificate has it, because domains are in lower case."""
-    return f"{issuer}/CA"
+def read_installed_trust(certificate_dir: Path, issuer: str) -> tuple[str, str]:
+    """Return an issuer's installed roots and CRLs as PEM. Blocks. Raises InstallRefused and OSError."""
+    roots = _parse_root_certificates(read_text_or_empty(certificate_dir / issuer / _ROOTS_FILE))
+    crls = _read_crls(certificate_dir / issuer / _CRL_FILE)
+    if not (roots and crls):
+        raise InstallRefused(f"the agent has not received the roots and CRLs of '{issuer}'")
+    return "".join(root.public_bytes(Encoding.PEM).decode() for root in roots), "".join(crl.pem for crl in crls)
 
 
 async def find_most_urgent_crls(certificate_dir: Path | None) -> Sequence[InstalledCrl]:
@@ -172,11 +177,16 @@ async def _remember_retired_roots(context: RunContext, folder: Path, retired_roo
 
 
 async def _install_trust_files(context: RunContext, issuer: str, files: Mapping[Path, str]) -> None:
-    """Write the files that have changed, and schedule all commands, as if this host's certificates had changed."""
+    """Write the files that have changed, and schedule all commands, as if this host's certificates had changed.
+
+    No command is scheduled for an issuer that only `trust_exports` lists, because each export has its own hook.
+    """
     changed = await trio.to_thread.run_sync(_select_changed_files, files)
     if not changed:
         return
     due = dict.fromkeys((trust_files_identity(issuer), *context.state_file.entries), LocalDeploymentState())
+    if issuer in context.config.trusted_issuers and issuer not in context.common.trust:
+        due = {}
     # Record the deployments first, to survive a crash.
     await context.state_file.apply_change(partial(AgentState.with_deployments, changes=due))
     await trio.to_thread.run_sync(_write_world_readable_files, changed, context.common.certificate_dir_perm)

@@ -7,9 +7,11 @@ from contextlib import suppress
 
 import attrs
 
-from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.model import AgentConfig, TrustExport
 from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES
 from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.hooks.reload_advice import describe_failed_trust_reload
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.model import AgentState, parse_state_file
 from acme_manager.agent.verification.evidence import NO_EVIDENCE
@@ -45,4 +47,17 @@ def read_last_checks(config: AgentConfig) -> Mapping[str, LastCheck]:
         else:
             last_check = LastCheck()
         last_checks[service.key] = last_check
-    return last_checks
+    return last_checks | {export.key: _check_trust_export(export, state) for export in config.trust_exports}
+
+
+def _check_trust_export(export: TrustExport, state: AgentState) -> LastCheck:
+    deployment = state.deliveries.get(export.key)
+    if deployment and deployment.has_failed:
+        detail = describe_failed_trust_reload(export, deployment.why)
+        return LastCheck(status=ServiceStatus.RELOAD_FAILED, detail=detail, checked_at=state.ran_at)
+    problems = [problem for problem in state.problems if problem.startswith(f"{export.identity}: ")]
+    has_files = all((export.folder / name).is_file() for name in TRUST_FILE_NAMES)
+    is_pending = deployment is not None and bool(deployment.left)
+    has_own_problem = any(f" {export.key} " in problem for problem in problems)
+    status = ServiceStatus.OUTDATED if has_own_problem or is_pending or not has_files else ServiceStatus.INSTALLED
+    return LastCheck(status=status, detail="\n".join(problems), checked_at=state.ran_at)

@@ -33,6 +33,7 @@ class ServiceStatus(enum.StrEnum):
     """The status of a service, as shown to users."""
 
     SERVED = "served"
+    INSTALLED = "installed"  # roots and CRLs, whose use no handshake of the agent can show
     STARTING = "starting"
     OUTDATED = "outdated"
     NOT_SERVED = "not served"

@@ -46,6 +46,11 @@ def is_installable(certificate: Certificate) -> bool:
 
 def explain_obstacle(target: Target, certificate: Certificate) -> str:
     """Return why a target can't get a certificate, and what to do; empty if the target can."""
+    if target.group is TargetGroup.TRUST:
+        return (
+            f"the target '{target.id}' gets an issuer's roots and CRLs, and no certificate: run `acme-manager host add "
+            f"--target {target.id} --issuer ISSUER`. For the service's own certificate, choose another target"
+        )
     needs_key = target.has_install_command or target.token_kind == "agent"  # noqa: S105 not a secret
     sharing_advice = explain_unshareable(certificate) if needs_key else ""
     return sharing_advice or explain_key_mismatch(target, certificate)

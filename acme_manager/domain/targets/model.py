@@ -23,6 +23,7 @@ class TargetGroup(StrEnum):
 
     LOCAL = "local"  # the agent runs on the target's host
     REMOTE = "remote"  # an agent on a nearby host delivers with a destination program
+    TRUST = "trust"  # a service on the agent's host checks client certificates, and gets only roots and CRLs
     ACME = "acme"  # the target's own ACME client orders from the server
     DOWNLOAD = "download"  # a person or a script downloads the files
 
@@ -88,6 +89,9 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     slot_variables: tuple[str, ...] = ()
     scope_variables: tuple[str, ...] = ()
 
+    # For the group `trust`.
+    rereads_crls: bool = False  # the service notices a new CRL file, so only new roots need the hook
+
     # For the group `download`.
     guides: tuple[Guide, ...] = ()
     token_kind: Literal["", "api", "agent"] = ""  # of the token that the guides need
@@ -95,8 +99,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def has_install_command(self) -> bool:
-        """Whether the agent's setup installs the certificate."""
-        return self.group in {TargetGroup.LOCAL, TargetGroup.REMOTE}
+        """Whether the agent's setup installs the target's files."""
+        return self.group in {TargetGroup.LOCAL, TargetGroup.REMOTE, TargetGroup.TRUST}
 
     @property
     def warnings(self) -> list[str]:

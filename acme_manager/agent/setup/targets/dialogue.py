@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from textwrap import indent
 
 import attrs
 
@@ -23,7 +24,7 @@ CHANGE_MARK = "  * "
 
 def list_setup_targets() -> Sequence[Target]:
     """Return the targets that the install command can set up."""
-    return load_targets(TargetGroup.LOCAL, TargetGroup.REMOTE)
+    return load_targets(TargetGroup.LOCAL, TargetGroup.REMOTE, TargetGroup.TRUST)
 
 
 def declare_question_flags() -> Sequence[Flag]:
@@ -141,6 +142,13 @@ def describe_setting(name: str, old: str, new: str, *, is_secret: bool = False) 
     old_text = "(not shown)" if is_secret and old else old or NO_ANSWER
     new_text = "(new value, not shown)" if is_secret and new else new or NO_ANSWER
     return f"    {name}: {old_text}" if old == new else f"{CHANGE_MARK}{name}: {old_text} -> {new_text}"
+
+
+def describe_steps(target: Target, values: Mapping[str, str]) -> Iterator[str]:
+    """Yield the lines that the user has to add to a service's configuration."""
+    for step in target.steps:
+        yield f"\n{step.where}:"
+        yield indent(fill_template(step.text, values), "    ")
 
 
 def _format_prompt(question: Question, default: str = "") -> str:

@@ -10,12 +10,11 @@ from contextlib import suppress
 from functools import partial
 from itertools import starmap
 from pathlib import Path
-from textwrap import indent
 
 import attrs
 import trio
 
-from acme_manager.agent.config.model import CertificateExport
+from acme_manager.agent.config.model import CertificateExport, TrustExport
 from acme_manager.agent.config.services import LocalService, ServiceSettings, list_local_services
 from acme_manager.agent.files.export_folder import (
     list_export_file_names,
@@ -23,12 +22,13 @@ from acme_manager.agent.files.export_folder import (
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.host import find_trusted_file
 from acme_manager.agent.setup.inventory.old_files import fail_checks_of_old_files
-from acme_manager.agent.setup.targets.dialogue import describe_setting
+from acme_manager.agent.setup.targets.dialogue import describe_setting, describe_steps
 from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
 from acme_manager.agent.setup.targets.local_owners import read_key_owner, require_owner_matches_unit
 from acme_manager.agent.setup.targets.local_questions import CONTAINER_ENGINES, ask_for_service
@@ -38,7 +38,6 @@ from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeR
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
-from acme_manager.domain.targets.model import fill_template
 from acme_manager.domain.targets.restart_hooks import correct_outdated_hook, read_hook_answers
 
 START_WAIT_SECONDS = 60.0  # for a service that is configured, but starts slowly
@@ -149,9 +148,7 @@ class LocalTargetPlan:
         values = dict(dialogue.answers)
         if self.settings.format_password != DEFAULT_JKS_PASSWORD:
             values[PASSWORD_QUESTION] = "YOUR_PASSWORD"
-        for step in self.request.target.steps:
-            yield f"\n{step.where}:"
-            yield indent(fill_template(step.text, values), "    ")
+        yield from describe_steps(self.request.target, values)
 
 
 def deploy_and_verify(
@@ -191,8 +188,8 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     config = places.load_config(pull_only=True)
     services = list_local_services(config)
     existing, settings = ask_for_service(request, services)
-    if settings.post_cmd_run and places.config.exists() and not config.common.cmd_enabled:
-        raise Conflict(f"the agent can't reload the service: set 'cmd_enabled: true' in 'common' of {places.config}")
+    if settings.post_cmd_run:
+        places.require_commands_enabled()
     if existing and existing.identity != request.entry.identity and not request.replaces_certificate:
         raise Conflict(
             f"the service {existing.name} has the certificate '{existing.identity}' in {existing.key}. To switch that "
@@ -207,7 +204,7 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     drop_in = None
     wait_seconds = START_WAIT_SECONDS
     if isinstance(settings, CertificateExport):
-        _require_free_folder(settings, request, [service for service in services if service != existing])
+        require_free_folder(settings.folder, places, existing.key if existing else "")
         require_usable_export_folder(settings)
         if "service" in request.dialogue.answers and request.dialogue.has_changed("service", "owner"):
             require_owner_matches_unit(settings, request.dialogue.answers["service"])
@@ -242,12 +239,15 @@ def _has_unit_failed(unit: str) -> bool:
     return False
 
 
-def _require_free_folder(export: CertificateExport, request: TargetRequest, others: Sequence[LocalService]) -> None:
-    if export.folder.is_relative_to(request.host.places.get_certificate_dir()):
-        raise Conflict(f"{export.folder} is in the agent's own certificate_dir: choose another -folder")
-    for other in others:
-        if other.key == str(export.folder):
-            raise Conflict(f"{export.folder} has the files of the service {other.name}: choose another -folder")
+def require_free_folder(folder: Path, places: AgentInstallation, own_key: str) -> None:
+    """Raise Conflict if a folder belongs to the agent, or to a service other than the service with `own_key`."""
+    if folder.is_relative_to(places.get_certificate_dir()):
+        raise Conflict(f"{folder} is in the agent's own certificate_dir: choose another -folder")
+    config = places.load_config(pull_only=True)
+    services: list[LocalService | TrustExport] = [*list_local_services(config), *config.trust_exports]
+    for other in services:
+        if other.key == str(folder) and other.key != own_key:
+            raise Conflict(f"{folder} has the files of the service {other.name}: choose another -folder")
 
 
 def _require_owner_access(export: CertificateExport, *, is_mounted: bool) -> None:

@@ -45,15 +45,19 @@ def ask_for_service(
 ) -> tuple[LocalService | None, ServiceSettings]:
     """Ask the target's questions. Return the existing service, if any, and the new settings. Raises ConfigInvalid."""
     dialogue = request.dialogue
-    parsers = dict(_PARSERS)
-    parsers["reload-command"] = partial(_parse_reload_command, dialogue)
     existing = None
     for question in request.target.questions:
         existing = existing or find_existing_service(request, services)
         if existing:
             dialogue.current.update(read_service_answers(existing, request.target))
-        dialogue.ask(question, parsers.get(question.name, _parse_name), _find_default(question, request, existing))
+        ask_local_question(dialogue, question, _find_default(question, request, existing))
     return existing, _build_settings(dialogue, existing)
+
+
+def ask_local_question(dialogue: TargetDialogue, question: Question, default: str | None) -> None:
+    """Ask a question about a service on this host, and validate the answer. Raises ConfigInvalid."""
+    parsers = {**_PARSERS, "reload-command": partial(_parse_reload_command, dialogue)}
+    dialogue.ask(question, parsers.get(question.name, _parse_name), default)
 
 
 def _build_settings(dialogue: TargetDialogue, existing: LocalService | None) -> ServiceSettings:
@@ -92,7 +96,7 @@ def _find_default(question: Question, request: TargetRequest, existing: LocalSer
             return dialogue.current.get("owner") or _propose_owner(request, existing)
         case "reload-command" if existing is None or has_default_hook(existing, request.target):
             if request.is_install or dialogue.has_changed(*list_placeholders(request.target.hook)):
-                return _build_default_hook(dialogue)
+                return build_default_hook(dialogue)
         case "check" if existing is None:
             return fill_template(request.target.check, dialogue.answers)
     return None
@@ -113,7 +117,8 @@ def _propose_owner(request: TargetRequest, existing: LocalService | None) -> str
     return find_unit_user(answers["service"]) if "service" in answers else ""
 
 
-def _build_default_hook(dialogue: TargetDialogue) -> str:
+def build_default_hook(dialogue: TargetDialogue) -> str:
+    """Return the target's hook for the answers so far."""
     return fill_template(dialogue.target.hook, {name: shlex.quote(text) for name, text in dialogue.answers.items()})
 
 
@@ -154,7 +159,7 @@ def _parse_password(text: str) -> str:
 def _parse_reload_command(dialogue: TargetDialogue, text: str) -> str:
     """Return a hook that does what the text does in a shell, whatever the agent's `cmd_shell` setting is."""
     if text == _DEFAULT_HOOK_ANSWER:
-        text = _build_default_hook(dialogue)
+        text = build_default_hook(dialogue)
         if not text:
             raise ValueError("has no default for this service: enter the command")
     shlex.split(text)  # rejects an unclosed quote

@@ -21,7 +21,7 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.hosts.host_report import (
     HostDeploymentStatus,
     InstalledCertificate,
@@ -30,6 +30,7 @@ from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
 from acme_manager.domain.targets.instructions import explain_key_mismatch
 from acme_manager.domain.targets.model import Target
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.server.actions.access.owners import check_new_owner
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.endpoint import build_install_command, current_server_endpoint
 from acme_manager.server.http_server.requests.request import (
@@ -38,7 +39,11 @@ from acme_manager.server.http_server.requests.request import (
     current_services,
     get_throttling_source,
 )
-from acme_manager.server.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
+from acme_manager.server.services.access.install_commands import (
+    InstallCommandCreator,
+    OpenInstallCommand,
+    build_new_host_subject,
+)
 from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
@@ -63,7 +68,7 @@ class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
 class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
     """A new enrollment token, and the install command that contains it."""
 
-    certificate: Certificate
+    certificate: Certificate | None  # None: the host gets only roots and CRLs
     code: InvitationCode
     command: str
     expires: datetime
@@ -89,6 +94,35 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, targe
     # The default needs no flag, so its command also works with the agents of earlier releases.
     flags = [] if target.id == DEFAULT_TARGET_ID else [f"-{TARGET_FLAG}={target.id}"]
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
+
+
+async def create_trust_enrollment(viewer: Viewer, owner: str, issuer: str, target: Target) -> Enrollment:
+    """Create an enrollment token for a service that checks client certificates.
+
+    Roots and CRLs are public, so the issuer needs no grant. Raises AccessDenied, InvalidRequest, Conflict, RateLimited.
+    """
+    viewer.require_token_manager(owner)
+    await current_services().access.freshness.confirm_team(owner, strict=True)
+    check_new_owner(owner)
+    if owner == SERVER_OWNER:
+        raise InvalidRequest(f"'{owner}' is reserved for this server: choose another owner", "owner")
+    request = current_request()
+    request.owner = owner
+    request.set_audit_subject(build_new_host_subject(owner))
+    issuers = list_private_issuers()
+    if issuer not in issuers:
+        advice = f"choose one of {', '.join(issuers)}" if issuers else "create such an issuer first"
+        raise InvalidRequest(f"the target '{target.id}' needs the issuer of a private CA: {advice}", "issuer")
+    request.audit_detail = f"roots and CRLs of {issuer}"
+    code, expires = await current_services().hosts.enrollment.create_trust_code(owner, issuer, describe_creator(viewer))
+    command = build_install_command(code, [f"-{TARGET_FLAG}={target.id}"])
+    return Enrollment(certificate=None, code=code, command=command, expires=expires)
+
+
+def list_private_issuers() -> list[str]:
+    """Return the names of the issuers whose roots and CRLs a host can install."""
+    issuers = current_services().issuers
+    return list(filter(issuers.is_private_ca, issuers.names()))
 
 
 def describe_creator(viewer: Viewer) -> InstallCommandCreator:

@@ -402,6 +402,8 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
     type, such as `ec256`. `token` is empty if the host keeps its existing API token. `uid` identifies the certificate
     after a rename. `staging` is true if its current version is from a staging CA.
+
+    With `trusted_issuer`, the host installs that issuer's roots and CRLs, and the certificate's fields are empty.
     """
 
     uid: str
@@ -411,6 +413,7 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     key_type: str
     staging: bool
+    trusted_issuer: str | msgspec.UnsetType = msgspec.UNSET
 
 
 @invitation_routes.post("/<id>", endpoint="take_invitation")
@@ -463,14 +466,14 @@ async def enroll_agent() -> Response:
     if existing_token is None:
         request.actor = ENROLLMENT_ACTOR
         request.purpose = build_host_token_purpose(params.host) if params.host else ""
-    if not (invitation.is_used or invitation.is_for_migration):
+    if invitation.has_certificate and not invitation.is_used:
         await current_services().certificates.actions.wait_until_current(
             CertificateId.from_key(invitation.sealed_payload)
         )
-    certificate = codes.get_invited_certificate(invitation)
+    owner, certificate = codes.get_grant(invitation)
     bearer = ""
     if params.host:
-        request.set_audit_subject(build_owned_subject(ObjectKind.HOST, certificate.owner, params.host))
+        request.set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, params.host))
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
@@ -479,6 +482,19 @@ async def enroll_agent() -> Response:
         audit_host_token(existing_token, token, InstallCommandCreator.from_invitation(invitation) if bearer else None)
     else:
         request.skip_audit_as_unchanged()
+    if certificate is None:
+        return json_response(
+            HostEnrollmentResponse(
+                uid="",
+                owner=owner,
+                names=[],
+                certificate={},
+                token=bearer,
+                key_type="",
+                staging=False,
+                trusted_issuer=invitation.trusted_issuer,
+            )
+        )
     names = [str(identifier) for identifier in certificate.identifiers]
     entry = build_agent_config_entry(certificate)
     key_type = encryption_to_key_type(certificate.encryption)

@@ -17,12 +17,14 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
+from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.server.actions.hosts.enrollment import (
     cancel_install_command,
     create_enrollment,
+    create_trust_enrollment,
     list_host_setup_statuses,
     list_install_command_warnings,
     list_open_install_commands,
@@ -180,11 +182,11 @@ class EnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An enrollment token, and the commands that contain it. The token works once, until `expires_at`.
 
     `unattended_command` is for automation: it asks no questions, and waits for the network. `warnings` say why the
-    commands may not work on a host.
+    commands may not work on a host. `certificate` is null for a target of the group `trust`.
     """
 
     id: str
-    certificate: CertificateReference
+    certificate: CertificateReference | None
     enrollment_token: str
     install_command: str
     unattended_command: str
@@ -385,14 +387,21 @@ async def create_enrollment_token() -> Response:
 
     The command installs the agent and the certificate on the host that runs it. The server must have the certificate's
     private key, which the host receives. The command contains the address at which you have reached this server.
+
+    For a target of the group `trust`, send only `issuer`. The host gets that issuer's roots and CRLs, and no key.
     """
     viewer = Viewer.from_api_key(require_api_key())
     params = await read_json_body(EnrollmentParams, strict=True)
     target = require_target(params.target)
-    enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)), target)
+    if target.group is not TargetGroup.TRUST:
+        enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)), target)
+    elif params.name or params.domain:
+        raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'name' and 'domain'", "target")
+    else:
+        enrollment = await create_trust_enrollment(viewer, parse_owner(viewer), params.issuer, target)
     body = EnrollmentResponse(
         id=enrollment.code.host_id,
-        certificate=build_certificate_reference(enrollment.certificate),
+        certificate=build_certificate_reference(enrollment.certificate) if enrollment.certificate else None,
         enrollment_token=enrollment.code.text,
         install_command=enrollment.command,
         unattended_command=make_command_unattended(enrollment.command),
@@ -405,12 +414,14 @@ async def create_enrollment_token() -> Response:
 class OpenEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     """An install command that can still be used.
 
-    `certificate_id` is the certificate whose key the command installs; empty for a host migration.
+    `certificate_id` is the certificate whose key the command installs; empty for a host migration, and if the
+    command installs the roots and CRLs of `trusted_issuer`.
     """
 
     id: str
     owner: str
     certificate_id: str
+    trusted_issuer: str
     origin: CredentialOrigin
     expires_at: str
 
@@ -425,6 +436,7 @@ async def list_open_enrollments() -> Response:
             id=command.id,
             owner=command.owner,
             certificate_id=command.certificate_key,
+            trusted_issuer=command.trusted_issuer,
             origin=command.origin,
             expires_at=format_rfc3339(command.expires_at),
         )

@@ -65,7 +65,8 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     owner: str
-    certificate: CertificateId | None  # None if the host proposes its certificates
+    certificate: CertificateId | None  # None if the host proposes its certificates, or gets only roots and CRLs
+    trusted_issuer: str
     origin: CredentialOrigin
     expires_at: datetime
     is_permanently_refused: bool
@@ -78,6 +79,8 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def title(self) -> str:
         """What the command installs."""
+        if self.trusted_issuer:
+            return f"the roots and CRLs of {self.trusted_issuer}"
         return self.certificate_key or "the sites of a new host"
 
     @property
@@ -149,7 +152,8 @@ class InstallCommands:
             OpenInstallCommand(
                 id=invitation.id,
                 owner=invitation.sealed_payload.partition("/")[0],
-                certificate=None if invitation.is_for_migration else CertificateId.from_key(invitation.sealed_payload),
+                certificate=CertificateId.from_key(invitation.sealed_payload) if invitation.has_certificate else None,
+                trusted_issuer=invitation.trusted_issuer,
                 origin=InstallCommandCreator.from_invitation(invitation).origin,
                 expires_at=datetime.fromisoformat(invitation.record["expires"]),
                 is_permanently_refused=self._is_permanently_refused(invitation),

@@ -30,6 +30,7 @@ from acme_manager.domain.times import format_rfc3339
 INVITATION_LIFETIME = timedelta(hours=1)
 TEAM_FIELD = "team"  # of an install command that a team member has created; earlier releases did not record it
 MIGRATION_FIELD = "migration"  # of an install command without a certificate, whose payload is only the owner
+TRUSTED_ISSUER_FIELD = "trusted_issuer"  # of an install command for roots and CRLs, whose payload is only the owner
 # Not a lockout, which needs a report that the host may never send. The token goes first, because it can read a new key.
 LEAKED_INSTALL_COMMAND_ADVICE = (
     "If an unknown host has used the install command, revoke that host's token on the Tokens page, and then replace "
@@ -71,8 +72,18 @@ class Invitation(msgspec.Struct, frozen=True):
 
     @property
     def is_for_migration(self) -> bool:
-        """Whether the invitation is an install command without a certificate."""
+        """Whether the invitation is an install command whose host proposes its certificates."""
         return MIGRATION_FIELD in self.record
+
+    @property
+    def trusted_issuer(self) -> str:
+        """The issuer whose roots and CRLs the install command is for; empty for any other invitation."""
+        return self.record.get(TRUSTED_ISSUER_FIELD, "")
+
+    @property
+    def has_certificate(self) -> bool:
+        """Whether the payload of an install command is the key of a certificate."""
+        return not (self.is_for_migration or self.trusted_issuer)
 
     @property
     def is_cancelled(self) -> bool:

@@ -80,7 +80,8 @@ class MigrationGrants:
     ) -> tuple[Token, str]:
         origin = require_confirmer(migration).origin
         granted_keys = tuple(certificate.key for certificate in certificates if not host.can_read(certificate))
-        async with self.enrollment.creating_host_token(host, certificates, origin, migration.id) as (token, bearer):
+        new_token = self.enrollment.creating_host_token(host, migration.owner, certificates, origin, migration.id)
+        async with new_token as (token, bearer):
             await self.store.save(replace(migration, token_id=token.id, granted_keys=granted_keys))
         return token, bearer
 

@@ -42,8 +42,8 @@ async def script(code: str) -> Response:
         if migration is not None:
             await require_usable_command(migration)
             return await _render_shell_script("install.sh", endpoint, code=code, web_server="", migrate="1")
-        certificate = current_services().hosts.enrollment.get_invited_certificate(await find_invitation(invitation_id))
-        web_server = "none" if await is_client_only_certificate(certificate) else ""
+        _, certificate = current_services().hosts.enrollment.get_grant(await find_invitation(invitation_id))
+        web_server = "none" if certificate and await is_client_only_certificate(certificate) else ""
         return await _render_shell_script("install.sh", endpoint, code=code, web_server=web_server, migrate="")
     except AcmeManagerError as error:
         return _render_error_script(error)

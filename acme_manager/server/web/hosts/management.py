@@ -23,7 +23,7 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
     format_certificate_title,
@@ -36,21 +36,25 @@ from acme_manager.domain.hosts.service_snippets import (
     get_entry_file_stem,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.targets.catalogue import require_target
+from acme_manager.domain.targets.catalogue import list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch
 from acme_manager.domain.targets.model import Target, TargetGroup
 from acme_manager.domain.text.search import parse_search_terms
+from acme_manager.server.actions.access.owners import require_default_owner
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import (
     can_open_token_page,
     token_matches_search,
 )
 from acme_manager.server.actions.hosts.enrollment import (
+    Enrollment,
     cancel_install_command,
     create_enrollment,
+    create_trust_enrollment,
     list_host_setup_statuses,
     list_install_command_warnings,
     list_open_install_commands,
+    list_private_issuers,
 )
 from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
@@ -103,6 +107,7 @@ class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     certificate: str = ""
     target: str = ""
+    issuer: str = ""  # for a target that checks client certificates
     enrollment_id: str = msgspec.field(default="", name="line")
 
 
@@ -281,6 +286,8 @@ async def show_add_host_page() -> Response:
     target = require_target(query.target)
     if target.group is TargetGroup.ACME:  # needs no existing certificate
         return await render_page("hosts/acme_target.html", viewer, target=target, guides=build_acme_guides(target))
+    if target.group is TargetGroup.TRUST:
+        return await _render_trust_target_page(viewer, target, query.issuer)
     certificate = _find_visible_certificate(viewer, query.certificate) if query.certificate else None
     return await _render_add_host_page(viewer, certificate, target, enrollment_id=query.enrollment_id)
 
@@ -294,6 +301,10 @@ async def submit_generate_install_command() -> Response:
     viewer.require_token_manager(viewer.owner)
     form.reject_private_keys()
     target = require_target(form["target"])
+    if target.group is TargetGroup.TRUST:
+        owner = form["owner"] or (require_default_owner() if viewer.admin else viewer.owner)
+        enrollment = await create_trust_enrollment(viewer, owner, form["issuer"], target)
+        return await _render_trust_target_page(viewer, target, form["issuer"], enrollment)
     certificate_key = form.sent.get("certificate", "")
     if target.key_types or not target.has_install_command:
         certificate = _find_visible_certificate(viewer, certificate_key)
@@ -330,6 +341,25 @@ async def submit_cancel_install_command(viewer: Viewer, form: Form) -> Response:
 
 def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
     return current_services().certificates.actions.get_metadata(CertificateId.from_key(key), viewer.read_access)
+
+
+async def _render_trust_target_page(
+    viewer: Viewer, target: Target, issuer: str, enrollment: Enrollment | None = None
+) -> Response:
+    owners = current_services().access.owners.list_owners() if viewer.admin else ()
+    return await render_page(
+        "hosts/trust_target.html",
+        viewer,
+        target=target,
+        target_options=[(choice.id, choice.name) for choice in list_offered_targets(TargetGroup.TRUST)],
+        issuer=issuer,
+        issuer_options=[(name, name) for name in list_private_issuers()],
+        owner_options=[(owner, owner) for owner in sorted(owners) if owner != SERVER_OWNER],
+        enrollment=enrollment,
+        unattended_command=make_command_unattended(enrollment.command) if enrollment else "",
+        install_warnings=list_install_command_warnings(),
+        endpoint=current_server_endpoint(),
+    )
 
 
 async def _render_add_host_page(
@@ -369,6 +399,7 @@ async def _render_add_host_page(
         command=command,
         unattended_command=make_command_unattended(command),
         key_file_pattern=key_file_pattern,
+        has_private_ca=bool(list_private_issuers()),
         expires=expires,
         install_warnings=list_install_command_warnings(),
         endpoint=current_server_endpoint(),

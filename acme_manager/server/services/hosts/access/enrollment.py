@@ -1,7 +1,8 @@
 """Enrolls hosts: exchanges a single-use enrollment code for a token that can read one certificate and nothing else.
 
 Enrollment codes are stored like node invitations. In place of the encrypted payload, the record holds the certificate's
-storage key, which is not secret: the token is created only when the code is redeemed.
+storage key, which is not secret: the token is created only when the code is redeemed. A code for an issuer's roots and
+CRLs holds only the owner, and its token can read no certificate.
 """
 
 from __future__ import annotations
@@ -46,7 +47,12 @@ from acme_manager.server.services.access.install_commands import (
     InstallCommandCreator,
     InstallCommands,
 )
-from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation, InvitationStore
+from acme_manager.server.services.access.invitations import (
+    LEAKED_INSTALL_COMMAND_ADVICE,
+    TRUSTED_ISSUER_FIELD,
+    Invitation,
+    InvitationStore,
+)
 from acme_manager.server.services.access.tokens.installs import find_bound_certificate
 from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.server.services.audit.change import record_system_change
@@ -78,7 +84,8 @@ class EnrollingHost:
         """Return True without a token, and for a clone whose token allows only what install commands can grant."""
         if self.token is None:
             return True
-        only_installs = self.token.has_copied_patterns and set(self.token.scope) == {Scope.READ}
+        reads_nothing = self.token.only_installs and not self.token.bindings
+        only_installs = (self.token.has_copied_patterns or reads_nothing) and set(self.token.scope) == {Scope.READ}
         return self.is_cloned and self.token.rules.is_enrolled and only_installs and self.token.username == owner
 
     def can_read(self, certificate: Certificate) -> bool:
@@ -113,6 +120,28 @@ class HostEnrollment:
             },
         )
         return code, expires
+
+    async def create_trust_code(
+        self, owner: str, issuer: str, creator: InstallCommandCreator
+    ) -> tuple[InvitationCode, datetime]:
+        """Return a code for an issuer's roots and CRLs, and its expiry time. Raises Conflict and RateLimited."""
+        if not self.tokens.support.cluster_supports_format(formats.TRUST_INSTALL_COMMANDS):
+            raise Conflict("this target is unavailable while some nodes run an older release: upgrade all nodes first")
+        code = InvitationCode.generate()
+        fields = {**creator.to_record_fields(), TRUSTED_ISSUER_FIELD: issuer}
+        return code, await self.invitations.create_invitation(code.host_id, owner, creator_fields=fields)
+
+    def get_grant(self, invitation: Invitation) -> tuple[str, Certificate | None]:
+        """Return a code's owner, and its certificate unless the code is for roots and CRLs.
+
+        Raises Conflict if the code was used, AccessDenied, NotFound.
+        """
+        if invitation.trusted_issuer:
+            owner = invitation.sealed_payload
+            self.commands.require_authorized_creator(invitation)
+            return owner, None
+        certificate = self.get_invited_certificate(invitation)
+        return certificate.owner, certificate
 
     def list_installable_certificates(self, access: CertificateAccessFilter, limit: int) -> list[Certificate]:
         """Return up to `limit` visible certificates that can be installed on a host."""
@@ -167,29 +196,35 @@ class HostEnrollment:
         The bearer value is empty if the host keeps its token. Raises Conflict if the code was used or the host's token
         can't be given the certificate, NotFound, and the errors of `Tokens.create_token`.
         """
-        certificate = self.get_invited_certificate(invitation)
+        owner, certificate = self.get_grant(invitation)
+        certificates = [certificate] if certificate else []
         origin = InstallCommandCreator.from_invitation(invitation).origin
         by = f"{by}, by '{host.name}'"
-        if host.token is None or host.needs_new_token(certificate.owner):
-            async with self.creating_host_token(host, [certificate], origin, invitation.id) as (token, bearer):
+        if host.token is None or host.needs_new_token(owner):
+            async with self.creating_host_token(host, owner, certificates, origin, invitation.id) as (token, bearer):
                 # Redeem the invitation last, so that the code can be used again after a failure.
                 await self.invitations.redeem_invitation(invitation, by)
             return token, bearer
-        needs_grant = self.needs_grant(host, certificate)
+        needs_grant = certificate is not None and self.needs_grant(host, certificate)
         await self.invitations.redeem_invitation(invitation, by)
         if not needs_grant:
             return host.token, ""
         self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
-        return await self.tokens.grant_certificates(host.token.id, [certificate], origin), ""
+        return await self.tokens.grant_certificates(host.token.id, certificates, origin), ""
 
     @asynccontextmanager
     async def creating_host_token(
-        self, host: EnrollingHost, certificates: Sequence[Certificate], origin: CredentialOrigin, command_id: str
+        self,
+        host: EnrollingHost,
+        owner: str,
+        certificates: Sequence[Certificate],
+        origin: CredentialOrigin,
+        command_id: str,
     ) -> AsyncIterator[tuple[Token, str]]:
-        """Yield a new token for one or more certificates, and its bearer value. An error revokes the token."""
+        """Yield a new token for exactly these certificates, and its bearer value. An error revokes the token."""
         names, issuers = build_token_patterns(*certificates)
         params = TokenParams(
-            username=certificates[0].owner,
+            username=owner,
             purpose=build_host_token_purpose(host.name),
             scope=(Scope.READ,),
             domains=names,

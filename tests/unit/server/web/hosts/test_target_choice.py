@@ -20,7 +20,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.domain.targets.catalogue import list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import GuideContext, build_guides, is_installable
-from acme_manager.domain.targets.model import Guide
+from acme_manager.domain.targets.model import Guide, TargetGroup
 from acme_manager.server.http_server.endpoint import ServerEndpoint
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
@@ -91,7 +91,7 @@ async def test_tab_answers_for_every_target() -> None:
         await api.harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
         admin = await administrator(api)
         links = [link["href"] for link in (await admin.get(PAGE)).id("install").all("a")]
-        for target in list_offered_targets():
+        for target in list_offered_targets(*set(TargetGroup) - {TargetGroup.TRUST}):
             assert f"{PAGE}&target={target.id}#target" in links
             page = await admin.get(f"{PAGE}&target={target.id}")
             answer = page.id("target")
