@@ -65,8 +65,11 @@ def choose_unverified_label(inputs: ConditionInputs, condition: CertificateCondi
     """Return what is known about a certificate that has no problem, but is not verified everywhere."""
     if inputs.hosts.keys() == {HostDeploymentStatus.INSTALLED}:
         return "Installed"
-    if condition.code is ConditionCode.ARRIVING or inputs.endpoint_evidence is EndpointEvidence.INSUFFICIENT:
+    if condition.code is ConditionCode.ARRIVING:
         return DEPLOYING_LABEL
+    if inputs.endpoint_evidence is EndpointEvidence.INSUFFICIENT:
+        is_deployed_automatically = inputs.hosts or inputs.has_acme_client
+        return DEPLOYING_LABEL if is_deployed_automatically else NOT_VERIFIED_LABEL
     if inputs.endpoint_evidence is EndpointEvidence.NAMES_MISSING:
         return "Partly monitored"
     if inputs.is_observed:

@@ -184,6 +184,9 @@ def request_certificate(
         body["dns_challenge"] = choose_dns_challenge(client, body["issuer"])
         if body["dns_challenge"]:
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
+    if prepared.get("lifetime"):
+        may_ask = can_prompt() and not (dry_run or skip_checks or "days" in body)
+        body |= _offer_longest_lifetime(client, prepared["lifetime"], may_ask=may_ask)
     if dry_run:
         return check_request(session, client, owner, body)
     warn_about_risks(prepared)
@@ -655,6 +658,20 @@ def check_automation(
     if not session.is_dry_run:
         report_blockers(findings, stop=False)
     return findings, choice
+
+
+def _offer_longest_lifetime(client: ApiClient, offer: JsonObject, *, may_ask: bool) -> JsonObject:
+    """Say how long the certificate will last. Return the request field for a longer lifetime that the user accepts."""
+    print_note(offer["message"])
+    if offer["settings_page"]:
+        print_note(f"The issuer's lifetime settings: {client.context.urls[0]}/ui/{offer['settings_page']}")
+    days = offer["longer_days"]
+    if not days:
+        return {}
+    if not may_ask:
+        print_note(f"For the issuer's maximum, use --days {days} with 'certificate request' or 'certificate update'.")
+        return {}
+    return {"days": days} if ask_yes_or_no(f"Use the issuer's maximum of {days} days?", default=False) else {}
 
 
 def _reject_dry_run_without_checks(*, dry_run: bool, skip_checks: bool) -> None:

@@ -18,6 +18,7 @@ from acme_manager.domain.request_bodies import (
     PreflightResult,
 )
 from acme_manager.server.actions.certificates.duplicates import list_duplicate_warnings
+from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
 from acme_manager.server.actions.certificates.request_defaults import (
     complete_request,
     complete_update,
@@ -161,6 +162,7 @@ async def prepare_certificate_request() -> Response:
             issuer=params.issuer,
             dns_challenge=params.dns_challenge,
             notes=[note.detail for note in notes],
+            lifetime=await build_lifetime_offer(viewer, caller, params),
             warnings=await list_duplicate_warnings(viewer, caller, params),
             blockers=_convert_results(faults.blockers),
             risks=_convert_results(faults.risks),

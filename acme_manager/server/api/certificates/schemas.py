@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import PreflightResult, RevocationReason
+from acme_manager.server.actions.certificates.lifetime_offer import LifetimeOffer
 from acme_manager.server.actions.certificates.listing import NameParameter
 from acme_manager.server.api.access.queued_requests import QueueQuery
 from acme_manager.server.api.certificates.ownership import OwnerQuery
@@ -136,6 +137,7 @@ class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
     blockers: list[PreflightCheckResponse]
     risks: list[PreflightCheckResponse]
+    lifetime: LifetimeOffer | None = None
 
 
 _REVOCATION_REASON_SCHEMA = {

@@ -17,6 +17,7 @@ from acme_manager.server.issuance.pki_engine import PkiEngineApi
 
 _log = structlog.get_logger(__name__)
 
+DEFAULT_ROLE_DAYS = 32  # the engine's default, because the roles set no `ttl`
 DEFAULT_ROLE_MAX_DAYS = 90
 _COMMON_ROLE_SETTINGS = {
     # Tokens and teams limit the names, so the roles don't.

@@ -273,6 +273,7 @@ async def _build_actions_context(
             parse_query(CertificatePageQuery).target,
             may_enroll=permitted.add_host,
             is_for_clients=is_for_clients,
+            has_hosts=bool(entry.deployment.total_hosts),
         )
     default_action = "install" if installation and awaits_installation(entry) else ""
     usage = CertificatePurpose.CLIENT if prefers_client else ""

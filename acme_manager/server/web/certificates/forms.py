@@ -45,6 +45,7 @@ from acme_manager.server.actions.certificates.details import (
     find_visible_certificate,
 )
 from acme_manager.server.actions.certificates.duplicates import find_covering_certificates
+from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
 from acme_manager.server.actions.certificates.rename import preview_rename, rename_with_audit
 from acme_manager.server.actions.certificates.request_defaults import (
     IssuersByPurpose,
@@ -200,18 +201,27 @@ async def submit_dismiss_failed_request(viewer: Viewer, form: Form) -> Response:
 @show_certificate_request_form.on_submit(address="certificate-check", any_node=True)
 async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response:
     """Show the form again with the preflight results. While the user types, the page's script uses only those."""
+    form = form.with_values(days=form["offered_days"] or form["days"])
     choices = await _get_request_form_choices(viewer, form)
     issuers = await group_issuers_by_purpose(choices)
     requested = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, requested)
     notes: list[PreflightResult] = []
+    lifetime_offer = None
     with suppress(InvalidRequest):  # the preflight check reports it
         requested, notes = await _complete_form(viewer, requested, owner)
+        params = parse_certificate_form(requested)
+        lifetime_offer = await build_lifetime_offer(viewer, viewer.get_acting_token(owner), params)
     results = [*await run_form_preflight(viewer, requested, owner), *notes]
     duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
     overlapping = [] if duplicate else await find_covering_certificates(viewer, parse_form_domains(requested))
     context = _build_request_form_context(viewer, preselect_purpose(form, issuers), choices, issuers)
-    context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
+    context |= {
+        "preflight_results": results,
+        "duplicate": duplicate,
+        "overlapping": overlapping,
+        "lifetime_offer": lifetime_offer,
+    }
     return await render_page(_REQUEST_TEMPLATE, viewer, **context)
 
 
@@ -266,6 +276,7 @@ def _build_request_form_context(
         has_automatic_issuer=can_choose_issuer_by_name(choices.issuers),
         duplicate=None,
         overlapping=[],
+        lifetime_offer=None,
         labels={**FIELD_LABELS, "domain": names_label},
     )
 

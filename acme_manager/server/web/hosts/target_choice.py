@@ -14,6 +14,8 @@ from acme_manager.server.actions.hosts.targets import build_target_guides
 from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
 
 _SCRIPT_TARGET_ID = "script"
+_LAPTOP_TARGET_ID = "laptop"
+_DEVICE_TARGET_ID = "device"
 _AGENT_TARGET_ID = "manual-agent"
 _CLIENT_TARGET_ID = "tls-client"
 
@@ -31,6 +33,7 @@ class TargetChoice(msgspec.Struct, frozen=True, kw_only=True):
 
     sections: Sequence[TargetSection]
     selected: Target
+    is_for_device: bool
     obstacle: str
     guides: Sequence[Guide]
     client_guides: Sequence[Guide]
@@ -54,16 +57,22 @@ def _build_manual_section() -> TargetSection:
 
 
 def build_target_choice(
-    certificate: Certificate, target_id: str, *, may_enroll: bool, is_for_clients: bool
+    certificate: Certificate, target_id: str, *, may_enroll: bool, is_for_clients: bool, has_hosts: bool
 ) -> TargetChoice:
     """Return the targets for a certificate, and the selected target's setup. Raises InvalidRequest."""
     offers_install_command = may_enroll and certificate.is_key_on_server and not is_for_clients
+    if not target_id and not has_hosts:
+        if not certificate.is_key_on_server:
+            target_id = _DEVICE_TARGET_ID
+        elif is_for_clients:
+            target_id = _LAPTOP_TARGET_ID
     if not target_id and not offers_install_command:
         target_id = _SCRIPT_TARGET_ID
     selected = require_target(target_id)
     return TargetChoice(
         sections=[_build_manual_section()] if is_for_clients else list_target_sections(),
         selected=selected,
+        is_for_device=selected.id in {_DEVICE_TARGET_ID, _LAPTOP_TARGET_ID},
         obstacle=explain_obstacle(selected, certificate),
         guides=build_target_guides(selected, certificate),
         client_guides=build_target_guides(require_target(_CLIENT_TARGET_ID), certificate) if is_for_clients else (),

@@ -161,7 +161,7 @@ async def test_no_guide_without_read_permission() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         reader = await owner(api, Scope.READ)
-        assert "TOKEN" in copied(await reader.get(PAGE))
+        assert "TOKEN" in copied(await reader.get(f"{PAGE}&target=script"))
         assert not (await (await owner(api, Scope.UPDATE)).get(PAGE)).root.all(id="install")
 
 
@@ -182,6 +182,9 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         page = await (await administrator(api)).get(PAGE)
         for client in ("curl", "Python", "Java", "a browser"):
             assert f"Call a service with {client}" in page.id("client-usage").text
+        assert "Laptop or phone" in page.id("target").text
+        assert "Run as root" not in page.id("install").text
+        assert any(link["href"].startswith("certificate-file") for link in page.id("client-usage").all("a"))
         assert "admin_key_downloads" in page.id("download-menu").text
         recipes = copied(page)
         assert "curl --cert example.com.fullchain.pem" in recipes
@@ -209,6 +212,15 @@ async def test_add_host_page_offers_no_certificate_of_the_server() -> None:
         assert "No install command" not in page.text
 
 
+async def test_certificate_for_a_devices_csr_starts_with_the_download() -> None:
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        page = await (await administrator(api)).get(PAGE)
+        assert page.id("target").all("a")[0]["href"].startswith("certificate-copy?")
+        assert "Run as root" not in page.id("install").text
+        assert "--clear csr" not in page.id("install").text
+
+
 async def test_pages_explain_second_host_for_host_generated_key() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
@@ -216,7 +228,7 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
         adding = await admin.get("host-add")
         assert "No certificates yet" not in adding.text
         assert "makes the certificate shareable" in adding.id("key-on-host").text
-        advice = (await admin.get(PAGE)).id("second-host").text
+        advice = (await admin.get(f"{PAGE}&target=script")).id("second-host").text
         assert "acme-manager certificate update alice/test/example.com --clear csr" in advice
 
 
