@@ -139,3 +139,12 @@ async def test_dns_credentials_with_a_working_replacement_are_deleted_without_fo
         assert "cancels running orders" in await cli.text("dns delete old --dry-run")
         await cli.run("dns delete old --yes")
         assert "lab/www" in await cli.text("dns delete new --yes", expect=1)
+
+
+async def test_existing_root_only_prints_the_steps():
+    async with open_cli() as cli:
+        create = "issuer create staff --existing-root"
+        assert "sign-req ca" in await cli.text(f"{create} --private-ca clients")
+        assert "staff" not in cli.scene.services.settings.issuers
+        for options in ("", "--private-ca clients --max-days 0", "--private-ca clients --no-restricted"):
+            assert "saves no other settings" in await cli.text(f"{create} {options}", expect=2)

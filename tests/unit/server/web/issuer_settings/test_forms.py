@@ -202,3 +202,10 @@ async def test_errors_name_fields_as_the_form_does() -> None:
         assert "Primary name server" in moved.said
         too_long = await fill_in(admin, "issuer-edit?ca=other", **ISSUER, default_days="9", max_days="3")
         assert "the maximum lifetime (3)" in too_long.said
+
+
+async def test_private_ca_form_has_the_steps_for_an_existing_root() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        page = await admin.get("issuer-edit?ca=private")
+        assert "storage ca-signed signed.pem" in page.id("existing-root").text
