@@ -182,6 +182,8 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
         migration = _wait_while(client, migration, "confirmed", "the host's results")
     if migration["state"] == "declined":
         raise CliError("the migration was declined", "To start again, run 'acme-manager host add'.")
+    if migration["state"] == "ended":
+        raise CliError(migration["end_reason"], "To start again, run 'acme-manager host add'.")
     session.print_details(migration, _print_migration)
     issued_ids = [entry["certificate_id"] for entry in migration["certificates"] if entry["certificate_id"]]
     offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
@@ -281,6 +283,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
             *(("If selected", stop) for stop in certificate["stops"]),
         ]
         lines += [f"      {label}: {value}" for label, value in details if value]
+    lines.append(f"Command created by: {migration['created_by']}")
     if migration["searched"]:
         lines.append(f"Searched for other users of the files: {', '.join(migration['searched'])}")
     lines += [f"Note from the host: {note}" for note in migration["notes"]]
@@ -294,6 +297,8 @@ def _print_migration(migration: JsonObject) -> None:
         print_line("\n".join(_describe_proposal(migration, default_keys)))
         return
     print_line(f"The migration is {migration['state'].replace('_', ' ')}.")
+    if migration["end_reason"]:
+        print_line(f"Reason: {migration['end_reason']}")
     for certificate in certificates:
         print_line(f"{', '.join(certificate['names'])}: {certificate['status']}")
         for line in certificate["detail"].splitlines():

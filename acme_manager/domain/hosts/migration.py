@@ -22,13 +22,18 @@ MAX_MIGRATION_WAIT_SECONDS = 20
 
 
 class MigrationState(enum.StrEnum):
-    """The progress of a host migration. `finished` means that the host has reported on each selected certificate."""
+    """The progress of a host migration.
+
+    `finished` means that the host has reported on each selected certificate. `ended` means that work remains, but the
+    host or a responsible person has lost access. The host gets status 403 instead of that state.
+    """
 
     WAITING_FOR_HOST = "waiting_for_host"
     PROPOSED = "proposed"
     DECLINED = "declined"
     CONFIRMED = "confirmed"
     FINISHED = "finished"
+    ENDED = "ended"
 
 
 class OrderState(enum.StrEnum):

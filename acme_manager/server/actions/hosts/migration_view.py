@@ -60,7 +60,8 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `source`: the address from which the proposal came.
     - `searched`: where the host has searched for other users of the current certificates' files.
     - `notes`: other changes that the host will make.
-    - `warnings`: about a staging CA, and about the names that were given in advance.
+    - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
+    - `end_reason`: why the state is `ended`.
     """
 
     id: str
@@ -72,7 +73,9 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     given_names: tuple[tuple[str, ...], ...]
     host: str
     source: str
+    created_by: str
     confirmed_by: str
+    end_reason: str
     certificates: list[MigrationCertificateResponse]
     searched: tuple[str, ...]
     notes: tuple[str, ...]
@@ -81,17 +84,24 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 def describe_migration(migration: Migration) -> MigrationResponse:
     """Return a migration without its credentials."""
-    is_staging = current_services().migrations.planner.is_staging(migration)
+    planner = current_services().migrations.planner
+    is_staging = planner.is_staging(migration)
+    end_reason = current_services().migrations.rights.explain_early_end(migration)
+    state = MigrationState.ENDED if end_reason else migration.state
     warnings = list(migration.warnings)
+    if state is MigrationState.PROPOSED:
+        refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)
+        warnings += filter(None, refusals)
     if is_staging:
         warnings.append(f"The issuer '{migration.issuer}' uses a staging CA, whose certificates no browser trusts.")
     if not migration.host:
         warnings += [
-            f"The host receives the existing key of {shorten_id(reused.key)}." for reused in migration.reusable
+            f"The host receives the existing key of {shorten_id(reused.key)}, unless the site has another key type."
+            for reused in migration.reusable
         ]
     return MigrationResponse(
         id=migration.id,
-        state=migration.state,
+        state=state,
         owner=migration.owner,
         issuer=migration.issuer,
         staging=is_staging,
@@ -99,15 +109,21 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         given_names=migration.given_names,
         host=migration.host,
         source=migration.source,
+        created_by=migration.creator.origin.creator,
+        end_reason=end_reason,
         confirmed_by=migration.confirmer.origin.creator if migration.confirmer else "",
-        certificates=[_describe_certificate(migration, proposed) for proposed in migration.proposal.certificates],
+        certificates=[
+            _describe_certificate(migration, proposed, state) for proposed in migration.proposal.certificates
+        ],
         searched=migration.proposal.searched,
         notes=migration.proposal.notes,
         warnings=warnings,
     )
 
 
-def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -> MigrationCertificateResponse:
+def _describe_certificate(
+    migration: Migration, proposed: ProposedCertificate, state: MigrationState
+) -> MigrationCertificateResponse:
     obstacle = current_services().migrations.planner.describe_obstacle(migration, proposed)
     reused = migration.find_reusable(proposed.names, proposed.key_type)
     response = MigrationCertificateResponse(
@@ -118,7 +134,7 @@ def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -
         old_client=proposed.old_client,
         stops=proposed.stops,
         unselected_reason=proposed.unselected_reason,
-        selected=migration.state is MigrationState.PROPOSED and not (obstacle or proposed.unselected_reason),
+        selected=state is MigrationState.PROPOSED and not (obstacle or proposed.unselected_reason),
         missing_names=tuple(name for name in proposed.names if name in migration.missing_names),
         obstacle=obstacle,
         reuses=reused.key if reused else "",
@@ -128,6 +144,10 @@ def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -
         return response
     certificate = current_services().migrations.rights.find_certificate(migration, selection)
     progress = selection.outcome if selection.outcome and not selection.error else selection.order
+    if state in {MigrationState.ENDED, MigrationState.DECLINED} and selection.outcome is None:
+        status = "Stopped"
+    else:
+        status = _STATUS_LABELS[progress]
     return replace(
         response,
         names=selection.names,
@@ -136,6 +156,6 @@ def _describe_certificate(migration: Migration, proposed: ProposedCertificate) -
         certificate_id=certificate.key if certificate and selection.order is OrderState.ISSUED else "",
         order=selection.order,
         outcome=selection.outcome,
-        status=_STATUS_LABELS[progress],
+        status=status,
         detail=selection.error or selection.detail,
     )

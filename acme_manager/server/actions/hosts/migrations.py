@@ -105,10 +105,11 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         expires_at=services.clock.now() + INVITATION_LIFETIME,
         has_team=services.state.teams.get(owner) is not None,
         given_names=given_names,
+        creator_fields=describe_creator(viewer).to_record_fields(),
     )
     migration = replace(migration, reusable=await services.migrations.planner.find_reusable(migration, given_names))
     request.audit_detail = _describe_for_audit(migration, given_names)
-    await services.migrations.store.create_command(migration, describe_creator(viewer))
+    await services.migrations.store.create_command(migration)
     return MigrationCommand(migration=migration, code=code, command=command)
 
 
@@ -125,7 +126,11 @@ async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Seq
             "an install command needs keys that the server generates: set `common.server_managed_keys: true`, or "
             "create an agent token for an agent that keeps its own keys"
         )
-    available = [issuer.name for issuer in choices.issuers]
+    caller = viewer.get_acting_token(owner)
+    authorization = current_services().certificates.authorization
+    allowed = [issuer for issuer in choices.issuers if authorization.may_use_issuer(caller, issuer.name)]
+    choices = replace(choices, issuers=allowed)
+    available = [issuer.name for issuer in allowed]
     if not available:
         raise InvalidRequest("there is no issuer that you may use: add an issuer on the Issuers page", "issuer")
     issuer = requested or await choose_migration_issuer(viewer, choices, names)
@@ -165,7 +170,7 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
         migration = await services.migrations.planner.examine_proposal(migration)
         if migration.given_names:
             migration = services.migrations.planner.select_given_names(migration)
-            migration = await _complete_confirmation(migration, InstallCommandCreator.from_invitation(invitation))
+            migration = await _complete_confirmation(migration, migration.creator)
         return await services.migrations.store.save_proposal(migration, invitation)
 
 
@@ -232,6 +237,8 @@ async def get_migration(viewer: Viewer, migration_id: str) -> Migration:
     migration = await current_services().migrations.store.get(migration_id)
     if not viewer.can_see_owner(migration.owner):
         raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
+    if migration.token_id:  # a new token that has not reached this node yet would look revoked
+        await current_services().access.freshness.confirm_token(migration.token_id)
     return migration
 
 
@@ -285,5 +292,4 @@ async def require_usable_command(migration: Migration) -> None:
         return
     if migration.is_declined:
         raise Conflict("the install command was cancelled: create a new install command")
-    access = current_services().access
-    access.install_commands.require_authorized_creator(await access.invitations.get_invitation(migration.id))
+    current_services().access.install_commands.require_right_to_enroll(migration.creator)

@@ -108,8 +108,11 @@ class InstallCommands:
 
     def require_authorized_creator(self, invitation: Invitation) -> None:
         """Raise AccessDenied unless the creator of a command may still enroll hosts. A logout changes nothing."""
-        login = InstallCommandCreator.from_invitation(invitation).login
-        if login is not None and not self._may_enroll_hosts(login):
+        self.require_right_to_enroll(InstallCommandCreator.from_invitation(invitation))
+
+    def require_right_to_enroll(self, creator: InstallCommandCreator) -> None:
+        """Like `require_authorized_creator`, for a command that outlives its invitation."""
+        if creator.login is not None and not self._may_enroll_hosts(creator.login):
             raise AccessDenied(
                 "the install command no longer works, because the permissions of its creator were removed or "
                 "changed: create a new install command"

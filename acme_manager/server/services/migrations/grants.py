@@ -78,10 +78,13 @@ class MigrationGrants:
     async def _create_token(
         self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
     ) -> tuple[Token, str]:
-        origin = require_confirmer(migration).origin
+        origin = migration.creator.origin
+        confirmer = require_confirmer(migration).origin
         granted_keys = tuple(certificate.key for certificate in certificates if not host.can_read(certificate))
         new_token = self.enrollment.creating_host_token(host, migration.owner, certificates, origin, migration.id)
         async with new_token as (token, bearer):
+            if confirmer.creator != origin.creator:  # either person may have run the command
+                await self.tokens.grant_certificates(token.id, certificates, confirmer)
             await self.store.save(replace(migration, token_id=token.id, granted_keys=granted_keys))
         return token, bearer
 
@@ -100,7 +103,8 @@ class MigrationGrants:
         await self.store.save(replace(migration, token_id=host.token.id, granted_keys=tuple(sorted(granted_keys))))
         if not missing:
             return host.token
-        return await self.tokens.grant_certificates(host.token.id, missing, require_confirmer(migration).origin)
+        origins = (migration.creator.origin, require_confirmer(migration).origin)
+        return await self.tokens.grant_certificates(host.token.id, missing, *origins)
 
     async def record_results(
         self, migration_id: str, results: Sequence[SwitchResult]
@@ -131,6 +135,8 @@ class MigrationGrants:
         selection = replace(selection, outcome=SwitchOutcome(result.outcome), detail=clean_host_lines(result.detail))
         if not selection.is_abandoned and selection.order is not OrderState.ISSUED:
             raise InvalidRequest(f"the certificate '{result.key}' is not issued: report 'not_migrated'", "results")
+        if selection.outcome in {SwitchOutcome.MIGRATED, SwitchOutcome.UNDONE}:
+            selection = replace(selection, is_used_up=True)
         if selection.is_abandoned and selection.order in {OrderState.ORDERING, OrderState.ISSUED}:
             return replace(selection, order=OrderState.NOT_ORDERED)
         return selection
@@ -160,6 +166,7 @@ class MigrationGrants:
             await self.deletion.delete(certificate.id, revoke=False, actor=SYSTEM_ACTOR)
 
     async def _has_other_users(self, migration: Migration, certificate: Certificate) -> bool:
+        """Return True if another token, host or client has the certificate. Planned uses and endpoints don't count."""
         bound_tokens = await self.deps.references.find_records(
             Relation.TOKEN_BOUND_TO_CERTIFICATE, certificate.ref.uid, self.deps.state.tokens
         )

@@ -70,6 +70,7 @@ class MigrationOrders:
         async with self.store.lock(migration_id) as stored:
             migration = self._reset_lost_orders(stored)
             self.rights.get_caller(migration)
+            migration = self.planner.replace_taken_ids(migration)
             started = [
                 replace(selection, order=OrderState.ORDERING, error="", outcome=None, detail="")
                 for selection in map(migration.get_selection, dict.fromkeys(keys))
@@ -131,6 +132,11 @@ class MigrationOrders:
             await self.store.save(current.with_selections([result]))
 
     async def _obtain_certificate(self, migration: Migration, selection: Selection) -> None:
+        if selection.is_used_up:
+            raise Conflict(
+                f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
+                "or its migration was undone: create a new install command"
+            )
         obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
         if obstacle:  # the issuer may have been edited
             raise Conflict(obstacle)

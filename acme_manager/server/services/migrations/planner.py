@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, NameNotAllowed
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
+from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
-from acme_manager.domain.hosts.migration import ProposedCertificate
+from acme_manager.domain.hosts.migration import OrderState, ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -52,6 +53,20 @@ class MigrationPlanner:
                 f"a staging certificate from '{migration.issuer}' can't replace the trusted certificate of "
                 f"{proposed.names[0]}: create an install command with a production issuer"
             )
+        return ""
+
+    def predict_refusal(self, migration: Migration, proposed: ProposedCertificate) -> str:
+        """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
+        if migration.find_reusable(proposed.names, proposed.key_type):
+            return ""
+        planned = Certificate(
+            owner=migration.owner, issuer=migration.issuer, domain=proposed.names[0], san=",".join(proposed.names[1:])
+        )
+        administrator = build_administrator_token(migration.owner, migration.creator.origin.creator)
+        try:
+            self.authorization.authorize_certificate(administrator, planned)
+        except AcmeManagerError as error:
+            return f"{proposed.names[0]} can't be issued yet: {error}"
         return ""
 
     async def find_reusable(
@@ -172,6 +187,22 @@ class MigrationPlanner:
         for selection in migration.selections:
             if (selection.names, selection.key_type) == (names, key_type) and not selection.reused_uid:
                 return selection.certificate_key
+        return self._find_unused_key(migration, names)
+
+    def replace_taken_ids(self, migration: Migration) -> Migration:
+        """Return the migration with new IDs for the planned certificates whose IDs other certificates have taken."""
+        for key in dict.fromkeys(selection.certificate_key for selection in migration.selections):
+            certificate = self.deps.state.certificates.get(key)
+            if certificate is None or migration.has_ordered(certificate) or key in migration.granted_keys:
+                continue
+            sharing = [selection for selection in migration.selections if selection.certificate_key == key]
+            if not any(selection.reused_uid or selection.order is OrderState.ORDERING for selection in sharing):
+                new_key = self._find_unused_key(migration, sharing[0].names)
+                moved = [replace(selection, certificate_key=new_key) for selection in sharing]
+                migration = migration.with_selections(moved)
+        return migration
+
+    def _find_unused_key(self, migration: Migration, names: Sequence[str]) -> str:
         planned_keys = {selection.certificate_key for selection in migration.selections}
         key = CertificateId(migration.owner, migration.issuer, names[0]).key
         number = 1

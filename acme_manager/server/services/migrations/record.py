@@ -49,6 +49,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error: str = ""
     outcome: SwitchOutcome | None = None
     detail: str = ""
+    is_used_up: bool = False  # the certificate was migrated or undone, so another order needs another confirmation
 
     @property
     def certificate_id(self) -> CertificateId:
@@ -77,12 +78,18 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     secret_hash: str = ""
     proposal: HostProposal = HostProposal()
     missing_names: tuple[str, ...] = ()  # from DNS
+    creator_fields: dict[str, str] = {}
     confirmer_fields: dict[str, str] = {}
     is_declined: bool = False
     selections: tuple[Selection, ...] = ()
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
     granted_keys: tuple[str, ...] = ()  # of the certificates that this migration has added to the token
+
+    @property
+    def creator(self) -> InstallCommandCreator:
+        """The person who has created the install command, and may therefore control the host."""
+        return InstallCommandCreator.from_record_fields(self.creator_fields)
 
     @property
     def confirmer(self) -> InstallCommandCreator | None:
@@ -137,6 +144,10 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return False
         if selection.reused_uid:
             return certificate.ref.uid == selection.reused_uid
+        return self.has_ordered(certificate)
+
+    def has_ordered(self, certificate: Certificate) -> bool:
+        """Return True if a certificate comes from an order of this migration."""
         return self._label in split_comma_list(certificate.labels)
 
     def find_reusable(self, names: Collection[str], key_type: str) -> ReusableCertificate | None:

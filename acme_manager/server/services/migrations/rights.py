@@ -42,8 +42,26 @@ class MigrationRights:
 
     def get_caller(self, migration: Migration) -> Token:
         """Return the confirming person's current rights. Raises AccessDenied, Conflict."""
-        self.require_unrevoked_host(migration)
+        self._require_valid_command(migration)
         return self.commands.get_acting_token(require_confirmer(migration), migration.owner)
+
+    def _require_valid_command(self, migration: Migration) -> None:
+        self.require_unrevoked_host(migration)
+        self.commands.require_right_to_enroll(migration.creator)
+
+    def explain_early_end(self, migration: Migration) -> str:
+        """Return why the host can't do the remaining work of a migration that nobody has declined, if so."""
+        is_complete = bool(migration.selections) and all(selection.is_used_up for selection in migration.selections)
+        if migration.is_declined or is_complete:
+            return ""
+        try:
+            if migration.confirmer:
+                self.get_caller(migration)
+            else:
+                self._require_valid_command(migration)
+        except AccessDenied as error:
+            return str(error)
+        return ""
 
     def find_certificate(self, migration: Migration, selection: Selection) -> Certificate | None:
         """Return the certificate of a selection, if it exists as it was confirmed."""

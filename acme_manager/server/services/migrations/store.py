@@ -19,7 +19,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import KeyedLocks
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import UNFINISHED_WORK
-from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.access.invitations import (
     INVITATION_ID_PATTERN,
     MIGRATION_FIELD,
@@ -61,14 +60,14 @@ class MigrationStore:
         self._locks = KeyedLocks()
         self.changed = trio.Event()  # replaced after each change
 
-    async def create_command(self, migration: Migration, creator: InstallCommandCreator) -> None:
+    async def create_command(self, migration: Migration) -> None:
         """Store a new install command. Raises Conflict while versions mix, and RateLimited."""
         if not self._entries.is_supported:
             raise Conflict(
                 "an install command needs a certificate while some nodes run an older release: choose a certificate, "
                 "or upgrade all nodes first"
             )
-        fields = {**creator.to_record_fields(), MIGRATION_FIELD: msgspec.json.encode(migration).decode()}
+        fields = {**migration.creator_fields, MIGRATION_FIELD: msgspec.json.encode(migration).decode()}
         await self._invitations.create_invitation(migration.id, migration.owner, creator_fields=fields)
 
     async def find(self, migration_id: str) -> Migration | None:

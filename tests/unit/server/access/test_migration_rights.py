@@ -56,13 +56,41 @@ async def test_approvals_names_and_quota_of_the_team_apply():
             assert (await host.order(BLOG))[BLOG]["order"] == "failed"
         await host.fetch_token()
         assert await host.list_readable() == [PROTECTED, SHOP]
-        assert site.api.harness.tokens.authenticate(host.bearer).creator == "oidc ann"
+        assert site.api.harness.tokens.authenticate(host.bearer).creator == "oidc bob"
+
+
+@pytest.mark.parametrize("user", ["ann", "bob"])
+@pytest.mark.parametrize("is_enrolled", [False, True])
+async def test_offboarding_of_either_person_revokes_the_token(user, is_enrolled):
+    async with open_confirmed_migration() as (site, host):
+        if is_enrolled:
+            earlier = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER, names=[BLOG])
+            await earlier.submit(propose(BLOG))
+            await earlier.order(BLOG)
+            await earlier.fetch_token()
+            host.bearer = earlier.bearer
+        await host.order(SHOP)
+        await host.fetch_token()
+        await site.administer("POST", "/users/offboard", {"user": user, "in_use": "end"})
+        assert (await host.client.get("/api/v1/certificate/metadata", headers=host.headers)).status_code == 401
+
+
+async def test_limits_of_the_team_are_known_before_the_confirmation():
+    async with open_confirmed_migration() as (site, _):
+        await save_team(site, names=[SHOP, PROTECTED])
+        host = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
+        await host.submit(propose(SHOP), propose(BLOG), propose(PROTECTED))
+        assert [warning.split()[0] for warning in (await host.review())["warnings"]] == [BLOG, PROTECTED]
+        other_issuer = min(set(site.api.services.settings.issuers) - {ISSUER})
+        body = {"owner": TEAM, "issuer": other_issuer}
+        assert (await host.client.post("/api/v1/migrations", json=body, headers=host.admin_headers)).status_code == 400
 
 
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
         ("POST", "/users/offboard", {"user": "ann"}, 403),
+        ("POST", "/users/offboard", {"user": "bob"}, 403),
         ("PUT", f"/team/{TEAM}", {"groups": ["others"]}, 403),
         ("DELETE", f"/team/{TEAM}?revoke_tokens=true", None, 403),
         ("POST", "/migrations/{id}/decline", None, 409),
@@ -74,3 +102,6 @@ async def test_confirmation_ends_with_the_rights_of_the_person(method, path, bod
         await site.administer(method, path.format(id=host.id), body)
         await host.send("orders", status, keys=[BLOG])
         await host.send("token", status)
+        shown = await host.review()
+        assert (shown["state"], shown["created_by"]) == ("ended" if status == 403 else "declined", "oidc bob")
+        assert {certificate["status"] for certificate in shown["certificates"]} == {"Stopped"}

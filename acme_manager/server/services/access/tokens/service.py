@@ -250,9 +250,9 @@ class Tokens:
             return token
 
     async def grant_certificates(
-        self, token_id: str, certificates: Sequence[Certificate], origin: CredentialOrigin
+        self, token_id: str, certificates: Sequence[Certificate], *origins: CredentialOrigin
     ) -> Token:
-        """Give a host's token access to the certificates of `origin`'s install command, and return the token.
+        """Give a host's token access to certificates, record the people who grant them, and return the token.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
@@ -260,7 +260,7 @@ class Tokens:
             token, version = await self._read_for_update(token_id)
             names, issuers = build_token_patterns(*certificates)
             if self.support.cluster_supports_format(formats.OFFBOARDED_USERS):
-                enrolled_by = _merge_unique(token.provenance.enrolled_by, (origin.creator,))
+                enrolled_by = _merge_unique(token.provenance.enrolled_by, tuple(origin.creator for origin in origins))
                 token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
             is_requesting = not token.certificates and not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
             if is_requesting and self.support.cluster_supports_format(formats.TOKEN_INSTALLS):

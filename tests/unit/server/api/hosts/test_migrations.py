@@ -150,10 +150,11 @@ async def test_existing_key_is_shared_only_as_shown():
         await host.decide("confirm", keys=[BLOG, UNFORWARDED])
         await request(ALICE, certificate_params(domain=UNFORWARDED))  # takes the planned ID
         results = await host.order(BLOG, UNFORWARDED)
-        assert (results[BLOG]["order"], results[UNFORWARDED]["order"]) == ("issued", "failed")
-        assert len(api.harness.ca.placed) == 3
+        assert (results[BLOG]["order"], results[UNFORWARDED]["order"]) == ("issued", "issued")
+        assert len(api.harness.ca.placed) == 4
         await api.harness.certificates.update(ALICE, certificate_params(domain=SHOP, san="pay.example.com"))
-        await host.send("token", 409)
+        await host.fetch_token()
+        assert await host.list_readable() == [f"{UNFORWARDED}-2"]
         await host.report("not_migrated", BLOG, UNFORWARDED)
         assert len(list_domains(api)) == 3
 
@@ -211,6 +212,10 @@ async def test_certificates_that_the_host_does_not_use_are_taken_back():
         assert (list_domains(api), api.harness.ca.revoked) == ([UNFORWARDED], [])
         assert not [token for token in api.harness.tokens.list_tokens() if token.enrolled_host]
         assert not api.services.hosts.reports.reports_of_host("alice", host.name)
+        host.bearer = ""
+        await host.report("not_migrated", SHOP)
+        assert "is used up" in (await host.order(SHOP))[SHOP]["error"]
+        await host.send("token", 409)
 
 
 async def test_enrolled_host_keeps_its_token_and_its_earlier_certificates():
