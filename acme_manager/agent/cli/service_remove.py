@@ -80,6 +80,7 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         uses=(),
         was_enabled=is_agent_service_enabled(places),
         description=f"the removal of {name}",
+        removed_identity=service.identity if isinstance(service, LocalService) else "",
     )
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         notes = web_server_undo.apply(interruption, force=flags.force, disables_modules=False)

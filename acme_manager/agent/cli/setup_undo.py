@@ -28,6 +28,7 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.migration.removal import require_reclaimable
 from acme_manager.agent.setup.migration.undo import (
     describe_migration,
     describe_migration_undo,
@@ -67,11 +68,8 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     selected_setups = setups if flags.undo_all else _select_most_recent(setups)
     earlier_setups = setups[len(selected_setups) :]
     agent_files = compute_reverted_agent_files(selected_setups)
-    if agent_files is None and not flags.undo_all and setups[0].metadata.description:
-        raise Conflict(
-            "the most recent change can't be undone, because the agent's files were edited at the same place "
-            f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change`"
-        )
+    if not flags.undo_all:
+        _require_revertible_change(places, setups[0], agent_files, force=flags.force)
     web_server_undo = plan_web_server_undo(selected_setups, places)
     _require_earlier_certificates(web_server_undo.edits, earlier_setups)
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
@@ -110,6 +108,19 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     if config is None or agent_files is None:
         return 0
     return _verify_restored_services(places, config, selected_setups)
+
+
+def _require_revertible_change(
+    places: AgentInstallation, setup: UndoableHostSetup, agent_files: Mapping[Path, str | None] | None, *, force: bool
+) -> None:
+    """Raise AcmeManagerError for a `service change` or `service remove` that can't be undone alone."""
+    if agent_files is None and setup.metadata.description:
+        raise Conflict(
+            "the most recent change can't be undone, because the agent's files were edited at the same place "
+            f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change`"
+        )
+    if not force:
+        require_reclaimable(places, setup.metadata.removed_identity)
 
 
 def _forget_reverted_sites(config: AgentConfig, edits: Sequence[ConfigFileEdit]) -> None:

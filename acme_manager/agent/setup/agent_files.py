@@ -395,6 +395,7 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     modules: Sequence[str] = ()
     permissions: ServicePermissions = {}  # before the setup
     description: str = ""  # of a `service change` or `service remove`, without secrets
+    removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
     changed_service: str = ""  # the key that a local service had before `service change`
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
     migration: str = ""  # the ID of a host migration, whose consecutive records are undone together

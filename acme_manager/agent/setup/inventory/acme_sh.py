@@ -99,6 +99,7 @@ def _build_certificate(
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         needs_port_80=_NO_VALUE in modes and settings.get("Le_HTTPPort", "") in {"", "80"},
         has_own_listener=_NO_VALUE in modes,
+        uses_dns_01=all(mode.startswith("dns") for mode in modes),
         webroots=list(map(str, select_absolute_paths(modes))),
     )
 

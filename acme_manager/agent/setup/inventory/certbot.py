@@ -98,6 +98,7 @@ def _read_certificate(renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[
         is_renewed=is_autorenew_enabled(renewal_file),
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
         has_own_listener=settings.get("authenticator") == "standalone",
+        uses_dns_01=any("dns" in settings.get(name, "") for name in ("authenticator", "pref_challs")),
         webroots=_list_webroots(settings) if settings.get("authenticator") == "webroot" else (),
     )
 

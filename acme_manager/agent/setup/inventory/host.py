@@ -148,10 +148,11 @@ def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
     """Yield the sites without a certificate, unless another web server, such as a proxy, has their certificate."""
     taken_names = {name for sites in survey.web_servers for name in sites.covered_names}
     for sites in survey.web_servers:
-        for site_names in sites.names_by_site:
+        for site_names, file in sites.site_files:
             names = [name for name in _select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]
             taken_names.update(names)
-            yield Candidate(names=names, users=[sites.user], reason=SkipReason.NO_TLS)
+            user = msgspec.structs.replace(sites.user, location=str(file))
+            yield Candidate(names=names, users=[user], reason=SkipReason.NO_TLS)
 
 
 def _select_valid_names(names: Iterable[str], *types: IdentifierType) -> Sequence[str]:

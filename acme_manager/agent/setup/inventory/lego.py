@@ -44,6 +44,7 @@ def read_certificates(
                 jobs=list(dict.fromkeys(job.description for job in own_jobs)),
                 needs_port_80=any(map(_listens_on_port_80, own_jobs)),
                 has_own_listener=any(map(_has_own_listener, own_jobs)),
+                uses_dns_01=bool(own_jobs) and all(job.list_values("--dns") for job in own_jobs),
                 webroots=[folder for job in own_jobs for folder in job.list_values("--http.webroot")],
             )
 

@@ -38,6 +38,7 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     is_renewed: bool = True
     needs_port_80: bool = False  # the client listens there during a renewal
     has_own_listener: bool = False  # on any port, to which a web server may forward the challenges
+    uses_dns_01: bool = False  # for all names
     webroots: Sequence[str] = ()  # the folders below which the client writes its HTTP-01 responses
 
     def __str__(self) -> str:

@@ -24,7 +24,7 @@ class WebServerSites:
 
     user: FileUser
     certificate_files: Collection[Path]
-    names_by_site: Sequence[Sequence[str]]
+    site_files: Sequence[tuple[Sequence[str], Path]]  # the names and the file of each site
     covered_names: Collection[str]  # that get a certificate for that name
     folder: Path
     loaded_files: Collection[str]  # by any instance, with links resolved
@@ -52,7 +52,7 @@ def read_web_server_sites(name: str, server: WebServerDriver) -> WebServerSites:
     return WebServerSites(
         user=FileUser(service=server.kind.name, location=str(main_file), web_server=name),
         certificate_files=sorted(certificate_files),
-        names_by_site=list(_group_names_by_site(listeners.values())),
+        site_files=list(_list_site_files(listeners.values(), main_file)),
         covered_names=_list_covered_names(listeners.values(), has_own_acme_client=name == "caddy"),
         folder=main_file.parent if has_own_folder else main_file,
         loaded_files=set(map(os.path.realpath, loaded_files)),
@@ -72,7 +72,7 @@ def _list_covered_names(listeners: Collection[Listener], *, has_own_acme_client:
     return {name for name in names if any(is_covered(name, listener) for listener in listeners)}
 
 
-def _group_names_by_site(listeners: Collection[Listener]) -> Iterator[Sequence[str]]:
-    """Yield the names of each site. HAProxy has no sites, so each name is a group."""
+def _list_site_files(listeners: Collection[Listener], main_file: Path) -> Iterator[tuple[Sequence[str], Path]]:
+    """Yield the names and the file of each site. HAProxy has no sites, so each name is a group."""
     for listener in listeners:
-        yield from listener.names_by_site or [[name] for name in sorted(listener.site_names)]
+        yield from listener.site_files or [([name], main_file) for name in sorted(listener.site_names)]

@@ -30,7 +30,7 @@ class Listener(msgspec.Struct, frozen=True):
     has_tls: bool = True
     proxy_protocol: bool = False
     strict_sni: bool = False  # a name without a certificate gets a refused handshake
-    names_by_site: Sequence[Sequence[str]] = ()
+    site_files: Sequence[tuple[Sequence[str], Path]] = ()  # the names and the file of each site
 
 
 _NO_LISTENER = Listener(frozenset())

@@ -94,7 +94,10 @@ def build_site_listeners(
         site_names = frozenset(name for site in group for name in site.names)
         proxy_protocol = any(address in site.proxy_addresses for site in group)
         build_listener = partial(
-            Listener, site_names=site_names, proxy_protocol=proxy_protocol, names_by_site=[site.names for site in group]
+            Listener,
+            site_names=site_names,
+            proxy_protocol=proxy_protocol,
+            site_files=[(site.names, site.block.path) for site in group],
         )
         if address in group[0].http_addresses:
             listeners[address] = build_listener(site_names, has_tls=False)

@@ -72,7 +72,13 @@ class FakeServer:
         self.ordered.append(name)
         if name in self.order_states:
             return replace(selection, order=self.order_states.pop(name), error="the server's advice")
-        return replace(selection, order=OrderState.ISSUED, key_type="ec256", entry={"issuer": "le", "domain": name})
+        return replace(
+            selection,
+            order=OrderState.ISSUED,
+            uid=f"uid-{name}",
+            key_type="ec256",
+            entry={"issuer": "le", "domain": name},
+        )
 
 
 class MigratingHost:

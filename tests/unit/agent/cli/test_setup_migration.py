@@ -16,13 +16,17 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.migration.state import lock_migrations
+from acme_manager.agent.setup.inventory.host import take_inventory
+from acme_manager.agent.setup.migration.blocked_renewals import find_blocked_renewals
+from acme_manager.agent.setup.migration.state import Migration, lock_migrations
 from acme_manager.agent.setup.targets import local_questions
-from acme_manager.domain.hosts.migration import MigrationState, OrderState
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import MigrationState, OrderState, SelectedCertificate
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost
 
 NAMES = ("a.test", "b.test", "new.test")
+BEHIND_PROXY = "standalone\nhttp01_port = 8888"
 EVENTS = [
     *("POST ", "POST ", "POST /status"),
     *("reload", "POST /orders", "POST /status"),
@@ -240,15 +244,61 @@ def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     assert "the migration of a.test, b.test" in host.output
 
 
-def test_migration_is_unfinished_while_the_route_blocks_a_needed_renewal(empty_host):
+def test_nothing_is_ordered_while_a_script_needs_a_renewal_that_the_route_would_block(empty_host):
     host = empty_host
-    file = host.add_lineage("a.test", authenticator="standalone\nhttp01_port = 8888")
+    file = host.add_lineage("a.test", authenticator=BEHIND_PROXY)
     host.add_site("a.test", file=file)
     write(host.root, {"usr/local/bin/copy": f"scp {file} nas:\n"})
-    assert (host.migrate(), "can no longer be renewed with HTTP-01" in host.output) == (3, True)
+    files = host.read_files()
+    assert (host.migrate(), host.server.ordered, host.read_files()) == (3, [], files)
+    assert "would block the renewals of certbot's certificate a.test" in host.output
     (host.root / "usr/local/bin/copy").unlink()
     assert host.setup("-retry") == 0, host.output
     host.expect_migrated("a.test")
+
+
+def test_client_behind_a_proxy_keeps_its_challenges_and_sites_until_the_manual_step(host):
+    old_file = host.add_lineage("b.test", authenticator=BEHIND_PROXY)
+    configure_postfix(host, old_file)
+    files = host.read_files()
+    for _ in range(2):
+        assert (host.migrate(), host.server.results["b.test"]) == (3, "manual_step")
+        assert "postconf -e" in host.output
+        text = host.sites.read_text()
+        assert ("$host = b.test" in text, "le/b.test" in text, "le/a.test" in text) == (False, False, True)
+    configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
+    assert host.setup("-retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+    configure_postfix(host, old_file)
+    expect_undo(host, files)
+
+
+def test_failed_certificate_keeps_the_challenges_of_a_shared_name(host):
+    configure_postfix(host, host.add_lineage("mail.test", "b.test", authenticator=BEHIND_PROXY))
+    host.server.order_states["mail.test"] = OrderState.FAILED
+    assert host.migrate() == 3
+    host.expect_migrated("a.test", "new.test")
+
+
+@pytest.mark.parametrize(
+    ("authenticator", "blocking_servers"),
+    [(BEHIND_PROXY, ["nginx", "haproxy"]), ("webroot", ["haproxy"]), ("dns-rfc2136", []), ("standalone", [])],
+)
+def test_route_blocks_only_the_clients_that_need_forwarding(host, authenticator, blocking_servers):
+    host.add_lineage("b.test", authenticator=authenticator)
+    (candidate,) = [candidate for candidate in take_inventory(host.places).candidates if "b.test" in candidate.names]
+    migration = Migration(id="id", secret="", url="", candidates={"1": candidate})
+    selection = SelectedCertificate(key="1", names=("b.test",), route_names=("b.test",))
+    migration.update(replace(host.server.status, certificates=(selection,)))
+    for server in ("nginx", "haproxy"):
+        assert bool(find_blocked_renewals(host.places, migration, server, switching=())) == (server in blocking_servers)
+
+
+def test_proposal_names_the_file_of_a_site_without_tls(host):
+    write(host.root, {"etc/nginx/blog": "server { listen 80; server_name blog.test; }\n"})
+    host.sites.write_text(f"{host.sites.read_text()}include blog;\n")
+    host.migrate("-dry-run")
+    assert f"Used by: nginx ({host.root}/etc/nginx/blog)" in host.output
 
 
 def test_undo_refuses_expired_files(host):
@@ -271,16 +321,27 @@ def test_undo_without_the_server_names_the_remaining_certificates(host):
     assert "The server keeps the certificates for a.test, b.test, new.test" in host.output
 
 
-def test_one_certificate_can_be_given_back(host):
+def test_one_certificate_can_be_given_back(host, monkeypatch):
     files = host.read_files()
     assert host.migrate() == 0
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
     text = host.sites.read_text()
     assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
     assert "$host = b.test" not in text, "the route would take certbot's challenges"
+    assert (host.setup("-undo", "-yes"), host.sites.read_text()) == (1, text), "the server lists no certificate"
+    assert "Restore the certificate" in host.output
+    restored = Certificate(owner="web", issuer="le", domain="b.test", uid="uid-b.test")
+    monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [restored])
     assert host.setup("-undo", "-yes") == 0, host.output
     host.expect_migrated(*NAMES)
     expect_undo(host, files)
+
+
+def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host):
+    files = host.read_files()
+    assert host.migrate() == 0
+    assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
+    assert (host.setup("-undo", "-all", "-yes"), host.read_files()) == (0, files)
 
 
 def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
