@@ -44,7 +44,6 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         command = server.create_install_command("nginx-mtls", issuer=CLIENT_ISSUER, domain="")
         machine.run(f"set +e; {command} -yes -reload-command=false; [ $? = 3 ]")
         output = machine.run("acme-manager-client setup -retry -yes -reload-command=default")
-        print(output)
         assert "nginx-clients: installed" in output
         lines = shlex.quote(read_printed_lines(output, "Set this"))
         machine.run(f"echo {lines} >/etc/nginx/clients.conf; systemctl restart nginx; [ {STATUS_CODE} = 200 ]")
@@ -54,7 +53,6 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         machine.run("echo typo >>/etc/nginx/clients.conf")
         machine.run("acme-manager-client -client.once", fails=True)
         [host] = server.read_api("/hosts")
-        print(host, server.read_api("/alerts"))
         assert host["status"] == "attention"
 
         async def has_alert():
