@@ -274,6 +274,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
         lines.append(f"[{mark}] {', '.join(certificate['names'])}")
         details = [
             ("Key type", certificate["key_type"]),
+            ("Challenge", certificate["challenge"]),
             ("Used by", ", ".join(certificate["used_by"])),
             ("Renewed by", certificate["old_client"]),
             ("Missing from DNS", ", ".join(certificate["missing_names"])),

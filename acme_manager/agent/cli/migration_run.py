@@ -20,7 +20,7 @@ from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.renewals import describe_remaining_jobs, list_renewal_files, stop_renewals
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files, stop_renewals
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment, list_plans, plan_sites
@@ -67,8 +67,6 @@ class MigrationRun:
             renewal_obstacle = self._routes.release_port_80()
         for certificate in migration.pending:
             certificate.outcome = SwitchOutcome.MIGRATED
-            remaining_jobs = describe_remaining_jobs(certificate.candidate.renewals)
-            certificate.detail = "\n".join([certificate.detail, *remaining_jobs])
             if renewal_obstacle and certificate.uses_port_80:
                 certificate.fail(renewal_obstacle)
         migration.save(self._places)

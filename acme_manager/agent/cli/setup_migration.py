@@ -23,6 +23,7 @@ from acme_manager.agent.cli.setup_session import (
 from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import take_inventory
+from acme_manager.agent.setup.inventory.renewals import update_remaining_jobs
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.proposal import (
     build_proposal,
@@ -160,6 +161,8 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
         if migration.pending:
             MigrationRun(client.host, migration, client).run()
         migrated = [certificate for certificate in certificates if certificate.outcome is SwitchOutcome.MIGRATED]
+        for certificate in migrated:
+            certificate.detail = update_remaining_jobs(certificate.detail, certificate.candidate.renewals)
         print(f"\nMigrated certificates: {len(migrated)} of {len(certificates)}")
         print_lines(map(_describe_result, certificates))
         client.report(certificates)

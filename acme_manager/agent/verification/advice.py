@@ -35,6 +35,7 @@ _SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 _FIX_FAILED_RELOAD = "keep the service running, and correct the error that made post_cmd_run fail"
 _USE_FILES_IN = "configure it to use the files in"
 _ADD_HOOK = "For renewals, post_cmd_run must reload this service too"
+_FINISH_SETUP = "To finish an install command, run `acme-manager-client setup -retry`"
 
 
 async def combine_observations_into_result(
@@ -184,9 +185,9 @@ async def _describe_wrong_served_certificate(
     instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
     if observation.other_file and not reload_failed:  # a failed command may be the command that updates a copy
         instruction = f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {instruction}"
-        instruction += f". {_ADD_HOOK}"
+        instruction += f". {_get_final_step(observation)}"
     elif observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
-        instruction = f"{_USE_FILES_IN} {observation.folder}, then {instruction}. {_ADD_HOOK}"
+        instruction = f"{_USE_FILES_IN} {observation.folder}, then {instruction}. {_get_final_step(observation)}"
     sites = format_truncated_name_list(dict.fromkeys(member.name for member in group))
     ports = sorted({member.listener.port for member in group})
     return (
@@ -194,6 +195,10 @@ async def _describe_wrong_served_certificate(
         f"{'port' if len(ports) == 1 else 'ports'} {', '.join(map(str, ports))}, valid until "
         f"{format_utc_time(served.ends)}. To fix this: {instruction}"
     )
+
+
+def _get_final_step(observation: ServedCertificateObservation) -> str:
+    return _FINISH_SETUP if observation.has_export_hook else _ADD_HOOK
 
 
 def _describe_foreign_certificate(observation: ServedCertificateObservation, installed: LeafCertificate) -> str:
@@ -215,7 +220,7 @@ def _describe_foreign_certificate(observation: ServedCertificateObservation, ins
             f"({observation.rejection}): correct the site's certificate file, or use the files in "
             f"{observation.folder}, and reload the service"
         )
-    advice = f"{_USE_FILES_IN} {observation.folder}, and reload the service. {_ADD_HOOK}"
+    advice = f"{_USE_FILES_IN} {observation.folder}, and reload the service. {_get_final_step(observation)}"
     if not is_name_covered(served.names, observation.name):
         description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         if observation.listener.program == "haproxy":

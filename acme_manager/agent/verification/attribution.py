@@ -45,16 +45,23 @@ def add_export_folders(
 ) -> Sequence[ServedCertificateObservation]:
     """Return the observations with the folder of the export that each port belongs to, for the advice."""
     listeners = {observation.listener for observation in observations}
-    folders = {
-        listener: str(service.export.folder)
+    owners = {
+        listener: service
         for service in services
-        if service.export
         for listener in _select_by_name(service, listeners) | _select_by_port(service, listeners)
     }
-    return [
-        replace(observation, folder=folders.get(observation.listener, observation.folder))
-        for observation in observations
-    ]
+    owners_by_program = dict[object, LocalService]()  # for a program's other ports, such as 143 beside 993
+    for listener, service in owners.items():
+        owners_by_program.setdefault((listener.service, listener.program), service)
+
+    def add_folder(observation: ServedCertificateObservation) -> ServedCertificateObservation:
+        listener = observation.listener
+        owner = owners.get(listener) or owners_by_program.get((listener.service, listener.program))
+        if owner is None or owner.export is None:
+            return observation
+        return replace(observation, folder=str(owner.export.folder), has_export_hook=bool(owner.hook))
+
+    return list(map(add_folder, observations))
 
 
 def _select_by_name(service: LocalService, listeners: Collection[TcpListener]) -> set[TcpListener]:

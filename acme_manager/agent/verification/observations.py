@@ -43,6 +43,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     protocol: str = ""  # for STARTTLS
     shadowing: str = ""  # why another site answers for the name, and the fix
     folder: str = "certificate_dir"  # with the files that the service should use
+    has_export_hook: bool = False  # `folder` is an export that has its own reload command
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
 
     @property

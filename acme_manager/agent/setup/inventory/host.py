@@ -145,7 +145,10 @@ def _find_skip_reason(
 
 
 def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
-    """Yield the sites without a certificate, unless another web server, such as a proxy, has their certificate."""
+    """Yield the sites without a certificate, unless another web server, such as a proxy, has their certificate.
+
+    A site whose certificate file is missing counts too. The web server's configuration test later reports that file.
+    """
     taken_names = {name for sites in survey.web_servers for name in sites.covered_names}
     for sites in survey.web_servers:
         for site_names, file in sites.site_files:

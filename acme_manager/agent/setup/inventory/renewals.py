@@ -17,6 +17,8 @@ from acme_manager.agent.setup.inventory.survey import SEARCH_INCOMPLETE, HostSur
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
+_REMAINING_JOB_PREFIX = "To stop the renewals of"
+
 
 def find_superseded_certificates(places: AgentInstallation, names: Collection[str]) -> Sequence[ClientCertificate]:
     """Return the renewed certificates of other clients that a new certificate for these names may replace.
@@ -95,11 +97,17 @@ def stop_renewals(
     return lines
 
 
-def describe_remaining_jobs(certificates: Iterable[ClientCertificate]) -> Iterator[str]:
-    """Yield an instruction for each renewal that only the user can stop."""
+def update_remaining_jobs(result: str, certificates: Iterable[ClientCertificate]) -> str:
+    """Return a result's text with an instruction for each renewal that only the user can stop.
+
+    `acme.sh --remove` renames the renewal file. lego has no such file, and its job may be unknown, so its line stays.
+    """
+    lines = [line for line in result.splitlines() if not line.startswith(_REMAINING_JOB_PREFIX)]
     for certificate in certificates:
-        if certificate.is_renewed and certificate.client != CERTBOT:
-            yield f"To stop the renewals of {certificate}, {_format_stop_instruction(certificate)}"
+        is_removed = not Path(certificate.renewal_file or certificate.file).exists()
+        if certificate.is_renewed and certificate.client != CERTBOT and not is_removed:
+            lines.append(f"{_REMAINING_JOB_PREFIX} {certificate}, {_format_stop_instruction(certificate)}")
+    return "\n".join(lines)
 
 
 def describe_planned_resumption(renewal_files: Iterable[str]) -> Iterator[str]:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.hosts.migration import MigrationState, OrderState, ProposedCertificate, SwitchOutcome
+from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.migrations.record import Migration
 
@@ -26,10 +27,11 @@ _STATUS_LABELS = {
 
 
 class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A proposed certificate. `used_by`, `old_client`, `stops` and `unselected_reason` are the host's own claims.
+    """A proposed certificate. `used_by`, `old_client`, `stops` and most reasons are the host's own claims.
 
     - `selected`: the default before the confirmation, and the decision afterwards.
     - `missing_names`: the names that are missing from DNS, and can be dropped.
+    - `challenge`: how the CA would validate the names; empty after the decision, or if nothing is validated.
     - `obstacle`: why the certificate can't be selected.
     - `reuses`: the ID of the managed certificate whose existing key the host receives, unless names are dropped.
     - `certificate_id`: the ID of the issued certificate.
@@ -45,6 +47,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     unselected_reason: str
     selected: bool
     missing_names: tuple[str, ...]
+    challenge: str
     obstacle: str
     reuses: str
     certificate_id: str = ""
@@ -121,11 +124,31 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     )
 
 
+def _predict_challenge(migration: Migration, proposed: ProposedCertificate) -> tuple[str, str]:
+    """Return the challenge, and any fix that it needs. The server probes the names only after the confirmation."""
+    services = current_services()
+    planned = migration.build_planned_certificate(proposed.names)
+    provider, responder = services.migrations.planner.resolve_challenges(planned)
+    has_credentials = all(services.dns_solvers.has_credentials_for(name, migration.owner) for name in proposed.names)
+    fix = services.migrations.planner.explain_missing_dns_challenge(planned)
+    if fix:
+        has_provider = has_credentials or services.certificates.request_choices.list_usable_providers()
+        return "DNS-01", "" if has_provider else fix
+    if responder and has_credentials:
+        return "DNS-01, unless HTTP-01 challenges already reach the server", ""
+    return describe_challenge(provider, responder), ""
+
+
 def _describe_certificate(
     migration: Migration, proposed: ProposedCertificate, state: MigrationState
 ) -> MigrationCertificateResponse:
     obstacle = current_services().migrations.planner.describe_obstacle(migration, proposed)
     reused = migration.find_reusable(proposed.names, proposed.key_type)
+    challenge = ""
+    unselected_reason = proposed.unselected_reason
+    if state is MigrationState.PROPOSED and not reused:
+        challenge, missing_credentials = _predict_challenge(migration, proposed)
+        unselected_reason = "; ".join(filter(None, [unselected_reason, missing_credentials]))
     response = MigrationCertificateResponse(
         key=proposed.key,
         names=proposed.names,
@@ -133,9 +156,10 @@ def _describe_certificate(
         used_by=proposed.used_by,
         old_client=proposed.old_client,
         stops=proposed.stops,
-        unselected_reason=proposed.unselected_reason,
-        selected=state is MigrationState.PROPOSED and not (obstacle or proposed.unselected_reason),
+        unselected_reason=unselected_reason,
+        selected=state is MigrationState.PROPOSED and not (obstacle or unselected_reason),
         missing_names=tuple(name for name in proposed.names if name in migration.missing_names),
+        challenge=challenge,
         obstacle=obstacle,
         reuses=reused.key if reused else "",
     )

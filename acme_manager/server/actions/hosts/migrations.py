@@ -12,7 +12,7 @@ from acme_manager.common.errors import Conflict, InvalidRequest, MissingScope, N
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, hash_secret, secret_matches_hash
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
+from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.hosts.migration import HostProposal, MigrationState, SwitchResult
 from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.server.actions.access.permissions import Viewer
@@ -187,12 +187,7 @@ def _require_same_proposal(migration: Migration, secret: str, proposal: HostProp
 
 def _require_extensible_token(migration: Migration, host: EnrollingHost) -> None:
     """Raise Conflict before anything is ordered if the host's existing token could read none of the certificates."""
-    planned = [
-        Certificate(
-            owner=migration.owner, issuer=migration.issuer, domain=proposed.names[0], san=",".join(proposed.names[1:])
-        )
-        for proposed in migration.proposal.certificates
-    ]
+    planned = [migration.build_planned_certificate(proposed.names) for proposed in migration.proposal.certificates]
     if not host.needs_new_token(migration.owner):
         current_services().hosts.enrollment.needs_grant(host, next(filter(host.can_read, planned), planned[0]))
 
@@ -205,6 +200,21 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
         confirmer_fields=confirmer.to_record_fields(),
         expires_at=services.clock.now() + CONFIRMATION_LIFETIME,
     )
+    return await _choose_challenges(migration, migration.selections)
+
+
+async def start_orders(migration_id: str, keys: Collection[str]) -> Migration:
+    """As the leader, start a host's orders. A failed order can use DNS credentials that were added since."""
+    migrations = current_services().migrations
+    async with migrations.store.lock(migration_id) as stored:
+        failed = [selection for selection in stored.selections if selection.key in keys and selection.error]
+        if failed:
+            await migrations.store.save(await _choose_challenges(stored, failed))
+    return await migrations.orders.start(migration_id, keys)
+
+
+async def _choose_challenges(migration: Migration, selections: Sequence[Selection]) -> Migration:
+    services = current_services()
     caller = services.migrations.rights.get_caller(migration)
 
     async def choose_challenge(selection: Selection) -> Selection:
@@ -217,8 +227,8 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
         route_names = await services.migrations.planner.list_route_names(caller, params)
         return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
 
-    selections = await map_concurrently(choose_challenge, migration.selections, max_concurrency=_MAX_CONCURRENT_PLANS)
-    return migration.with_selections(selections)
+    completed = await map_concurrently(choose_challenge, selections, max_concurrency=_MAX_CONCURRENT_PLANS)
+    return migration.with_selections(completed)
 
 
 async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:

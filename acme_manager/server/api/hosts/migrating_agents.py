@@ -31,7 +31,12 @@ from acme_manager.server.actions.hosts.enrollment import (
     identify_enrolling_host,
     throttling_wrong_codes,
 )
-from acme_manager.server.actions.hosts.migrations import record_host_results, require_usable_command, submit_proposal
+from acme_manager.server.actions.hosts.migrations import (
+    record_host_results,
+    require_usable_command,
+    start_orders,
+    submit_proposal,
+)
 from acme_manager.server.http_server.endpoint import get_shareable_server_url
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, describe_route
@@ -108,7 +113,7 @@ async def order_host_certificates() -> Response:
     params = await read_json_body(MigrationOrderParams)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(migration.get_selection(key).names[0] for key in params.keys)
-    return json_response(_build_status(await current_services().migrations.orders.start(params.id, params.keys)))
+    return json_response(_build_status(await start_orders(params.id, params.keys)))
 
 
 @routes.post("/token")

@@ -146,6 +146,10 @@ class MigrationOrders:
                 raise _build_changed_error(selection)
             self.rights.authorize_key(migration, certificate)
             return
+        planned = migration.build_planned_certificate(selection.names, selection.dns_challenge)
+        missing_challenge = self.planner.explain_missing_dns_challenge(planned)
+        if missing_challenge:
+            raise InvalidRequest(missing_challenge)
         params = migration.build_request(selection)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):

@@ -59,14 +59,28 @@ class MigrationPlanner:
         """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
         if migration.find_reusable(proposed.names, proposed.key_type):
             return ""
-        planned = Certificate(
-            owner=migration.owner, issuer=migration.issuer, domain=proposed.names[0], san=",".join(proposed.names[1:])
-        )
+        planned = migration.build_planned_certificate(proposed.names)
         administrator = build_administrator_token(migration.owner, migration.creator.origin.creator)
         try:
             self.authorization.authorize_certificate(administrator, planned)
         except AcmeManagerError as error:
             return f"{proposed.names[0]} can't be issued yet: {error}"
+        return ""
+
+    def resolve_challenges(self, planned: Certificate) -> tuple[str, str]:
+        """Return the DNS provider and the HTTP responder. Both are empty after an error, which the order reports."""
+        with suppress(AcmeManagerError):
+            return self.deps.issuers.resolve_challenges(planned)
+        return "", ""
+
+    def explain_missing_dns_challenge(self, planned: Certificate) -> str:
+        """Return the fix for a wildcard that would be ordered with HTTP-01; empty for other certificates."""
+        _, responder = self.resolve_challenges(planned)
+        if responder and any(name.wildcard for name in planned.identifiers):
+            return (
+                "a wildcard needs DNS-01: add DNS credentials for the zones of the certificate's names on the DNS "
+                "providers page, or with 'acme-manager dns create'"
+            )
         return ""
 
     async def find_reusable(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 
 import msgspec
@@ -136,6 +136,12 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             key_type=selection.key_type,
             dns_challenge=selection.dns_challenge,
             labels=self._label,
+        )
+
+    def build_planned_certificate(self, names: Sequence[str], dns_challenge: str = "") -> Certificate:
+        """Return a certificate that is not ordered yet, for checks."""
+        return Certificate(
+            owner=self.owner, issuer=self.issuer, domain=names[0], san=",".join(names[1:]), dns_challenge=dns_challenge
         )
 
     def is_confirmed_certificate(self, selection: Selection, certificate: Certificate) -> bool:

@@ -301,6 +301,17 @@ def test_proposal_names_the_file_of_a_site_without_tls(host):
     assert f"Used by: nginx ({host.root}/etc/nginx/blog)" in host.output
 
 
+def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
+    host = empty_host
+    folder = host.root / "root/.acme.sh/a.test"
+    write(folder, {"a.test.conf": "Le_Domain='a.test'\n", "fullchain.cer": host.add_lineage("a.test").read_text()})
+    shutil.rmtree(host.root / "etc/letsencrypt")
+    host.add_site("a.test", file=folder / "fullchain.cer")
+    assert (host.migrate(), "To stop the renewals of acme.sh" in host.output) == (0, True)
+    (folder / "a.test.conf").unlink()
+    assert (host.migrate(), "To stop the renewals" in host.output) == (0, False)
+
+
 def test_undo_refuses_expired_files(host):
     assert host.migrate() == 0
     host.add_lineage("b.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))

@@ -11,9 +11,12 @@ from cryptography import x509
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.server.report import convert_probe_result_for_report
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
+from acme_manager.agent.verification.attribution import add_export_folders
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
@@ -580,3 +583,22 @@ async def test_fix_names_the_port_and_the_other_file_that_a_service_uses(host: H
     assert "for a.test on port 993" in fault.message
     assert "To fix this: configure it to use the files in certificate_dir instead of /etc/old.pem" in fault.message
     assert fault.message.endswith("dovecot. For renewals, post_cmd_run must reload this service too")
+
+
+async def test_fix_names_the_export_for_all_ports_of_its_service(host: Host, tmp_path) -> None:
+    old = named("a.test")
+    ours = named("a.test", version=2)
+    for port in (993, 995):
+        host.serve(LocalServiceId(unit="dovecot"), port, **{"": old})
+    index = InstalledCertificateIndex({"ours": ours}, {"/etc/old.pem": old}, NOW)
+    observed = (await host.sights.probe_services(index))["ours"]
+    config_file = tmp_path / "config.yml"
+    config_file.write_text(
+        f"common: {{certificate_deploy: true, certificate_dir: {tmp_path}/certificates, cmd_enabled: true}}\n"
+        "certificate:\n- install: le/a.test\n"
+        f"  exports: [{{folder: {tmp_path}/mail, check: 'localhost:995', post_cmd_run: doveadm reload}}]\n"
+    )
+    observed = add_export_folders(list_local_services(load_agent_config(config_file, {}).config), observed)
+    assert [observation.folder for observation in observed] == [f"{tmp_path}/mail"] * 2
+    message = (await combine_observations_into_result(observed, ours, NOW)).message
+    assert ("setup -retry" in message, "post_cmd_run" in message) == (True, False)

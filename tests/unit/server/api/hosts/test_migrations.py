@@ -14,6 +14,7 @@ from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.certificates.choices import RequestChoiceService
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.hosts.migrating_host import (
@@ -166,6 +167,23 @@ async def test_reused_certificate_gets_the_route_that_its_renewals_need(dns_chal
         await api.harness.certificates.request(ALICE, params)
         (selected,) = (await (await start_confirmed(api, UNFORWARDED)).send("status"))["certificates"]
         assert (selected["reused"], selected["route_names"]) == (True, route_names)
+
+
+async def test_wildcard_uses_the_dns_provider_that_is_added_before_the_retry(monkeypatch):
+    wildcard = "*.example.com"
+    providers = []
+    monkeypatch.setattr(RequestChoiceService, "list_usable_providers", lambda _: providers)
+    async with open_api(lookup=make_lookup()) as api:
+        host = await MigratingHost.create(api.client)
+        await host.submit(propose(wildcard), propose(SHOP))
+        shown = [(item["selected"], item["challenge"]) for item in (await host.review())["certificates"]]
+        assert shown == [(False, "DNS-01"), (True, "HTTP-01 (builtin)")]
+        await host.decide("confirm", keys=[wildcard])
+        assert "acme-manager dns create" in (await host.order(wildcard))[wildcard]["error"]
+        await host.report("not_migrated", wildcard)
+        providers.append("rfc2136")
+        retried = (await host.order(wildcard))[wildcard]
+        assert (retried["order"], retried["error"]) == ("issued", "")
 
 
 async def test_command_needs_an_ordinary_owner_a_clear_issuer_and_valid_names():
