@@ -56,7 +56,8 @@ def ask_for_service(
 
 def ask_local_question(dialogue: TargetDialogue, question: Question, default: str | None) -> None:
     """Ask a question about a service on this host, and validate the answer. Raises ConfigInvalid."""
-    parsers = {**_PARSERS, "reload-command": partial(_parse_reload_command, dialogue)}
+    parsers = dict(_PARSERS)
+    parsers["reload-command"] = partial(_parse_reload_command, dialogue)
     dialogue.ask(question, parsers.get(question.name, _parse_name), default)
 
 
