@@ -23,7 +23,7 @@ from tests.unit.server.services.harness import NOW, open_harness
 
 
 @pytest.mark.parametrize("on_terminal", [False, True])
-async def test_root_rotation_lists_certificates_and_needs_confirmation(tmp_path, monkeypatch, capsys, on_terminal):
+async def test_root_rotation_lists_certificates_and_asks_on_a_terminal(tmp_path, monkeypatch, capsys, on_terminal):
     bundle, _ = prepare_intermediate_csr(rotate_ca_bundle_if_due("", NOW))
     root = make_ca("Existing root")
     intermediate = make_ca("Intermediate", root, key=read_private_key(bundle.rpartition("END CERTIFICATE-----")[2]))
@@ -44,11 +44,12 @@ async def test_root_rotation_lists_certificates_and_needs_confirmation(tmp_path,
 
         await storage_ca.import_signed_file(config, CaImportFlags(dry_run=True), str(file))
         assert "Affected certificates: 1\n  alice/laptop\n" in capsys.readouterr().out
-        with pytest.raises(Conflict, match="nothing was imported"):
-            await storage_ca.import_signed_file(config, CaImportFlags(), str(file))
+        if on_terminal:
+            with pytest.raises(Conflict, match="nothing was imported"):
+                await storage_ca.import_signed_file(config, CaImportFlags(), str(file))
         assert await records.read_builtin_bundle() == bundle
 
-        await storage_ca.import_signed_file(config, CaImportFlags(yes=not on_terminal), str(file))
+        await storage_ca.import_signed_file(config, CaImportFlags(), str(file))
         assert get_newest_root(await records.read_builtin_bundle()) == root.certificate
 
         file.write_text(root.sign_crl(1))  # a new CRL needs no confirmation
