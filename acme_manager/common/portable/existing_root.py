@@ -17,6 +17,11 @@ CRL_REMINDER = (
     "before the CRL expires. Import each new CRL with: acme-manager-server storage ca-signed FILE"
 )
 
+OFFLINE_REVOCATION_ADVICE = (
+    "The server can't revoke a certificate that an existing or offline CA has signed directly. Revoke that certificate "
+    "with the CA's own tool, create a new CRL, and import the CRL with: acme-manager-server storage ca-signed FILE"
+)
+
 EASY_RSA_COMMANDS = """\
 ./easyrsa import-req ca.csr acme-manager
 ./easyrsa --days=1095 sign-req ca acme-manager

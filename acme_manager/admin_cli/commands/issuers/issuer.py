@@ -30,6 +30,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
 from acme_manager.admin_cli.x509 import decode_pem, parse_certificate
+from acme_manager.common.portable.existing_root import OFFLINE_REVOCATION_ADVICE
 
 _ROOT_COLUMNS: Columns = {
     "Fingerprint": "fingerprint",
@@ -181,6 +182,7 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
             "under a root that a restore has lost. To remove such a root from the hosts, run: "
             + format_command("issuer", "retire-root", name, "FINGERPRINT", "--lost")
         )
+        print_note(OFFLINE_REVOCATION_ADVICE)
 
 
 @group.command("restore-revocations", examples="acme-manager issuer restore-revocations private-client CA.crl")

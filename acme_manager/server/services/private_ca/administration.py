@@ -12,6 +12,7 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, Unavailable
+from acme_manager.common.portable.existing_root import OFFLINE_REVOCATION_ADVICE
 from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
@@ -288,12 +289,14 @@ class PrivateCaService:
                 "serial",
             )
         if unlisted and not force:
-            raise InvalidRequest(
+            message = (
                 f"neither the server nor the CA has a record of the serial number {serial:x}. Check it for typing "
                 "errors. If it is right, for example after a restore, set 'force' to revoke it anyway. That has no "
-                "effect if the certificate is under a root that a restore has lost: retire that root as lost instead",
-                "force",
+                "effect if the certificate is under a root that a restore has lost: retire that root as lost instead"
             )
+            if published.offline_revocations:
+                message += f". {OFFLINE_REVOCATION_ADVICE}"
+            raise InvalidRequest(message, "force")
         await self._deps.ring.confirm_leadership()
         await store_audit_intent(f"serial {serial:x}")
         for signer in unlisted:  # nothing tells which of them has issued the certificate

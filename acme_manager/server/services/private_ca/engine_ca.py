@@ -8,7 +8,15 @@ from contextlib import suppress
 import trio
 from cryptography import x509
 
-from acme_manager.common.errors import AcmeManagerError, Conflict, IssuanceFailed, NotLeader, Unavailable
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    Conflict,
+    IssuanceFailed,
+    NotLeader,
+    RevocationFailed,
+    Unavailable,
+)
+from acme_manager.common.portable.existing_root import OFFLINE_REVOCATION_ADVICE
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore, validate_as_client
@@ -100,7 +108,17 @@ class EnginePrivateCa:
 
     async def revoke_certificate(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and return whether it was valid until then. Raises Unavailable and IssuanceFailed."""
-        await self.read_published()  # while no CRL is published, no revocation can be complete
+        published = await self.read_published()  # while no CRL is published, no revocation can be complete
+        signer = published.issuer_of(certificate)
+        if signer and signer.crl is None and signer.certificate in published.offline_revocations:
+            has_expired = certificate.not_valid_after_utc <= self._clock.certainly_passed_time()
+            if has_expired or certificate.serial_number in published.offline_revocations[signer.certificate]:
+                return False
+            # The engine would list the serial number in the intermediate's CRL, where no client looks for it.
+            raise RevocationFailed(
+                f"certificate {certificate.serial_number:x} was not revoked, because its issuer is {signer.name}. "
+                f"{OFFLINE_REVOCATION_ADVICE}"
+            )
         return await self.revoker.revoke(certificate)
 
     async def restore_from(self, crl: str, before_revoking: BeforeRevoking) -> RestoredRevocations:

@@ -48,6 +48,7 @@ class PublishedCaState(msgspec.Struct, frozen=True, kw_only=True):
     authorities: Sequence[PrivateCaAuthority]
     trust: TrustBundle
     trust_store: TrustStore = UNKNOWN_ROOTS  # of a client that has installed `trust`
+    offline_revocations: Mapping[x509.Certificate, frozenset[int]] = {}  # the serials in each offline CA's imported CRL
 
     def validate_ca(self, ca: x509.Certificate, now: datetime) -> ClientVerdict:
         """Validate a CA certificate, with all CAs of the engine as its chain."""
@@ -195,8 +196,12 @@ class CaPublicationReader:
             revoked="".join(f"{pem}\n" for pem in pems),
             retired_roots=await self._list_retired_roots(authorities),
         )
+        offline_revocations = read_revoked_serials(offline_crls, [ca.certificate for ca in authorities])
         return PublishedCaState(
-            authorities=authorities, trust=trust, trust_store=_build_trust_store(authorities, offline_crls)
+            authorities=authorities,
+            trust=trust,
+            trust_store=_build_trust_store(authorities, offline_revocations),
+            offline_revocations=offline_revocations,
         )
 
     async def _list_retired_roots(self, authorities: Sequence[PrivateCaAuthority]) -> tuple[RetiredRoot, ...]:
@@ -283,10 +288,12 @@ class CaPublicationReader:
             raise
 
 
-def _build_trust_store(authorities: Sequence[PrivateCaAuthority], offline_crls: Sequence[str]) -> TrustStore:
+def _build_trust_store(
+    authorities: Sequence[PrivateCaAuthority], offline_revocations: Mapping[x509.Certificate, frozenset[int]]
+) -> TrustStore:
     """Return what clients know. If the engine has no root at all, they have got their roots from elsewhere."""
     roots = [ca for ca in authorities if ca.is_root]
-    revoked_serials = read_revoked_serials(offline_crls, [ca.certificate for ca in authorities])
+    revoked_serials = dict(offline_revocations)
     revoked_serials |= {ca.certificate: ca.crl.serials for ca in authorities if ca.crl}
     return TrustStore(
         [root.certificate for root in roots if not root.retired] if roots else None,

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, MagicMock
+
 import pytest
 import trio
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.errors import InvalidRequest, RevocationFailed
 from acme_manager.common.portable.existing_root import EASY_RSA_COMMANDS, OPENSSL_COMMANDS, OPENSSL_DATABASE_COMMANDS
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr, rotate_ca_bundle_if_due
+from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority
+from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.server.services.private_ca.offline_changes import create_intermediate_csr, import_from_offline_root
+from acme_manager.server.services.private_ca.publication import PublishedCaState
 from acme_manager.server.services.private_ca.trial_certificate import verify_trial_certificate
 from scripts.support.markdown_pages import blocks
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -69,3 +74,22 @@ def test_trial_accepts_a_restricted_ca(extension, refused_purposes):
 def test_maintenance_of_a_generated_root_keeps_the_key_of_a_pending_request():
     bundle, _ = prepare_intermediate_csr(rotate_ca_bundle_if_due("", NOW))
     assert rotate_ca_bundle_if_due(bundle, NOW) == bundle
+
+
+async def test_certificate_of_the_root_is_never_revoked_in_the_engine():
+    root = make_ca("Root")
+    valid = make_ca("Valid", root).certificate
+    revoked = make_ca("Revoked", root).certificate
+    engine = AsyncMock()
+    clock = MagicMock(certainly_passed_time=lambda: NOW)
+    ca = EnginePrivateCa("pki", engine, AsyncMock(), clock, storage_format=MagicMock(), built_in=True)
+    ca.recovery = AsyncMock()
+    ca.recovery.read_complete_publication.return_value = PublishedCaState(
+        authorities=[PrivateCaAuthority(issuer_id="root", certificate=root.certificate)],
+        trust=MagicMock(),
+        offline_revocations={root.certificate: frozenset({revoked.serial_number})},
+    )
+    with pytest.raises(RevocationFailed, match=r"its issuer is CN=Root.*own tool.*storage ca-signed"):
+        await ca.revoke_certificate(valid)
+    assert await ca.revoke_certificate(revoked) is False
+    engine.send_request.assert_not_called()
