@@ -27,6 +27,7 @@ from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.agent.setup.name_results import list_name_results
 from acme_manager.agent.setup.plan import HostSetupPlan, describe_displaced_file, render_agent_configs
+from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
@@ -205,6 +206,7 @@ class MigrationRun:
             if certificate.identity in editor.identities:
                 editor.remove_item(editor.locate_entry(certificate.identity))
                 write_config_file_atomically(places.config, editor.text.encode())
+            forget_removed_entry(places.load_config(pull_only=True).common, certificate.identity)
             certificate.adds_entry = False
         if self._migration.enrolls_host and not places.load_config(pull_only=True).certificates:
             places.config.unlink(missing_ok=True)

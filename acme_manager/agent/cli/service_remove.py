@@ -10,7 +10,6 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import attrs
-import trio
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.setup_dialogue import print_lines
@@ -30,13 +29,13 @@ from acme_manager.agent.setup.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.migration.removal import return_to_old_client
+from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
-from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import forget_web_sites
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -198,5 +197,4 @@ def _forget_service(service: LocalService, remaining: AgentConfig) -> None:
     if not service.export:
         forget_web_sites(remaining.common, service.identity)
     if service.identity not in remaining.certificates_by_identity:
-        state_file = trio.run(open_state_file, remaining.common)
-        trio.run(state_file.set_entry, service.identity, None)
+        forget_removed_entry(remaining.common, service.identity)

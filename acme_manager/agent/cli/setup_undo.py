@@ -28,6 +28,7 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
 from acme_manager.agent.setup.migration.removal import require_reclaimable
 from acme_manager.agent.setup.migration.undo import (
     describe_migration,
@@ -35,6 +36,7 @@ from acme_manager.agent.setup.migration.undo import (
     require_unused_exports,
     undo_migrations,
 )
+from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -103,6 +105,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     print_lines(notes)
     _print_removed_targets(previous_config, config)
     _print_undo_summary(places, earlier_setups, agent_files_restored=agent_files is not None)
+    print_lines(f"\n{step}" for step in describe_manual_resumption(web_server_undo.renewal_files))
     if uninstalls:
         _uninstall_agent_package(places)
     if config is None or agent_files is None:
@@ -219,12 +222,19 @@ def _revert_agent(
         for notice in restore_service_permissions(before, after, permissions):
             print(notice)
         trio.run(follow_moved_destinations, before, after)
+        _forget_migrated_entries(before, after, setups)
     if places.has_systemd_service:  # restart with the restored files, or stop if there are none
         if any(path.parent.name == f"{AGENT_SERVICE}.service.d" for path in files):
             run_host_command(["systemctl", "daemon-reload"])
         if not places.config.exists() and not setups[-1].metadata.was_enabled:
             run_host_command(["systemctl", "disable", "--quiet", AGENT_SERVICE])
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
+
+
+def _forget_migrated_entries(before: AgentConfig, after: AgentConfig, setups: Sequence[UndoableHostSetup]) -> None:
+    if any(setup.metadata.migration for setup in setups):
+        for identity in before.certificates_by_identity.keys() - after.certificates_by_identity.keys():
+            forget_removed_entry(before.common, identity)
 
 
 def _print_undo_plan(

@@ -110,13 +110,18 @@ def update_remaining_jobs(result: str, certificates: Iterable[ClientCertificate]
     return "\n".join(lines)
 
 
-def describe_planned_resumption(renewal_files: Iterable[str]) -> Iterator[str]:
+def describe_planned_resumption(renewal_files: Sequence[str]) -> Iterator[str]:
     """Yield the part of an undo's confirmation that says who will renew the old certificates."""
+    for file in filter(_is_stopped_certbot_renewal, map(Path, renewal_files)):
+        yield f"certbot will renew its certificate {file.stem} again."
+    yield from describe_manual_resumption(renewal_files)
+
+
+def describe_manual_resumption(renewal_files: Iterable[str]) -> Iterator[str]:
+    """Yield what the user has to do for the renewals that an undo can't resume."""
     for file in map(Path, renewal_files):
         removed_file = file.with_name(f"{file.name}.removed")
-        if _is_stopped_certbot_renewal(file):
-            yield f"certbot will renew its certificate {file.stem} again."
-        elif file.suffix == ".crt":
+        if file.suffix == ".crt":
             yield f"If you have removed lego's job for {file}, restore that job."
         elif not file.exists() and removed_file.exists():
             yield f"For acme.sh to renew {file.stem} again, run: {shlex.join(['mv', str(removed_file), str(file)])}"

@@ -107,7 +107,7 @@ def undo_migrations(
         lines += _undo_migration(places, migration, identities, interruption, is_complete=is_complete)
     if config:
         lines += reclaim_from_old_clients(places, config, interruption)
-    return lines
+    return list(dict.fromkeys(lines))
 
 
 def _list_migrations(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Sequence[Migration]:

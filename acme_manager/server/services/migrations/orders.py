@@ -34,6 +34,7 @@ from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.server.http01.reachability import Http01Fault
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
@@ -48,6 +49,11 @@ from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.jobs import Job, JobRunner
 
 _MAX_WAIT_SECONDS = 5.0  # a leader that stops waits for its requests
+_MISSING_ROUTE_CAUSES = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED, Http01Fault.ROUTE_FAILS})
+_OTHER_HOST_ADVICE = (
+    "The CA's request has not reached this host's challenge route. Check that all A and AAAA records of the name lead "
+    "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`."
+)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -126,7 +132,7 @@ class MigrationOrders:
             raise
         except AcmeManagerError as error:
             state = OrderState.AWAITING_APPROVAL if isinstance(error, ApprovalPending) else OrderState.FAILED
-            result = replace(selection, order=state, error=_explain_failure(error))
+            result = replace(selection, order=state, error=_explain_failure(error, selection))
             self._audit_failure(migration, result)
         async with self.store.lock(migration.id) as current:
             await self.store.save(current.with_selections([result]))
@@ -209,12 +215,14 @@ def _build_changed_error(selection: Selection) -> Conflict:
     )
 
 
-def _explain_failure(error: AcmeManagerError) -> str:
+def _explain_failure(error: AcmeManagerError, selection: Selection) -> str:
     """Return the reason and the fix. The message of a refused request has both."""
     if not isinstance(error, IssuanceFailed | ChallengeFailed | IssuerUnavailable):
         return clean_host_text(str(error))
     cause = classify_issuance_error(error)
     advice = render_advice(cause.runbook_key or cause.name, is_admin=False)
+    if selection.route_names and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
+        advice = _OTHER_HOST_ADVICE
     return f"{clean_host_text(str(error)).rstrip('.')}. {advice}".strip()
 
 

@@ -8,6 +8,7 @@ import signal
 from datetime import UTC, datetime
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
@@ -20,6 +21,7 @@ from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.migration.blocked_renewals import find_blocked_renewals
 from acme_manager.agent.setup.migration.state import Migration, lock_migrations
 from acme_manager.agent.setup.targets import local_questions
+from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import MigrationState, OrderState, SelectedCertificate
 from tests.unit.agent.certbot_files import write
@@ -308,8 +310,21 @@ def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     shutil.rmtree(host.root / "etc/letsencrypt")
     host.add_site("a.test", file=folder / "fullchain.cer")
     assert (host.migrate(), "To stop the renewals of acme.sh" in host.output) == (0, True)
-    (folder / "a.test.conf").unlink()
+    (folder / "a.test.conf").rename(folder / "a.test.conf.removed")
     assert (host.migrate(), "To stop the renewals" in host.output) == (0, False)
+    assert host.setup("-undo", "-yes") == 0
+    assert "run: mv " in host.output.splitlines()[-1]
+
+
+def test_agent_forgets_the_certificates_that_return_to_certbot(host):
+    host.rejected_text = "le/b.test"
+    assert host.migrate() == 3
+    common = host.places.load_config(pull_only=True).common
+    state_file = trio.run(open_state_file, common)
+    for name in ("a.test", "b.test"):
+        trio.run(state_file.mark_as_created_here, f"le/{name}", Certificate(issuer="le", domain=name))
+    assert (host.setup("-retry"), list(trio.run(open_state_file, common).entries)) == (3, ["le/a.test"])
+    assert (host.setup("-undo", "-yes"), list(trio.run(open_state_file, common).entries)) == (0, [])
 
 
 def test_undo_refuses_expired_files(host):

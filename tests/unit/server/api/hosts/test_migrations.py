@@ -215,6 +215,15 @@ async def test_failed_order_leaves_nothing_behind_and_holds_back_no_other(error,
         assert api.services.orders.open_orders.get_record(blog_id) is None
 
 
+async def test_challenge_that_misses_the_new_route_points_to_dns(autojump_clock):
+    async with open_api(lookup=make_lookup()) as api:
+        error = DomainValidationFailed("status 404")
+        error.runbook_key = "no challenge route"
+        api.harness.ca.answer_challenges = AsyncMock(side_effect=error)
+        host = await start_confirmed(api, UNFORWARDED)
+        assert "lead to this host" in (await host.order(UNFORWARDED))[UNFORWARDED]["error"]
+
+
 async def test_certificates_that_the_host_does_not_use_are_taken_back():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG, UNFORWARDED)
