@@ -75,6 +75,8 @@ async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Resp
     )
     revoked = await revoke_private_ca_certificate(form["issuer"], params)
     flash_key = "serial-already-revoked" if revoked.already_revoked else "serial-revoked"
+    if params.force and not revoked.subject:
+        flash_key = "unknown-serial-revoked"
     return redirect_to("private-ca", issuer=form["issuer"], flash=flash_key)
 
 

@@ -175,8 +175,12 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
     confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, impacts=impacts)
     result = session.admin_client.post(build_path("issuers", name, "revocations"), {**body, "force": force})
     verb = "Already revoked:" if result["already_revoked"] else "Revoked"
-    session.print_result(result, f"{verb} {result['subject'] or 'the certificate'}, serial {result['serial']}.")
-    if force and not result["subject"]:
+    message = f"{verb} {result['subject'] or 'the certificate'}, serial {result['serial']}."
+    is_unknown = force and not result["subject"]
+    if is_unknown and not result["already_revoked"]:
+        message = f"Revoked the serial {result['serial']}, but only if this server's CA has signed the certificate."
+    session.print_result(result, message)
+    if is_unknown:
         print_note(
             "The serial number is on the CRLs of the CAs that the server has. That has no effect on a certificate "
             "under a root that a restore has lost. To remove such a root from the hosts, run: "

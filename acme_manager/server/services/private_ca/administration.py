@@ -71,6 +71,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.readiness import HealthResults
 
 _SERIAL_PATTERN = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
+_MIN_ENGINE_SERIAL_BITS = 129  # the engine draws 159 random bits, easy-rsa draws 128, and `openssl ca` counts up
 _FINGERPRINT_PATTERN = re.compile(r"[0-9a-f]{64}")
 _SET_UP_INTERVAL_SECONDS = 3600.0
 _RECONCILE_INTERVAL_SECONDS = 600.0
@@ -265,7 +266,7 @@ class PrivateCaService:
         """Revoke the certificate with a serial number. Also raises InvalidRequest and Conflict.
 
         Without `force`, a serial number that neither the engine nor the server knows is refused: it may be mistyped.
-        An unknown number that may be decimal is refused even with `force`.
+        An unknown number that may be decimal, or that only an offline CA can have issued, is refused even with `force`.
         """
         ca = self.get(issuer)
         serial, *decimal_readings = _parse_possible_serials(text, "serial")
@@ -274,6 +275,12 @@ class PrivateCaService:
         certificate = await self._find_certificate_by_serial(ca, published, serial)
         if certificate is not None:
             return await self._revoke_certificate(ca, certificate, "serial")
+        if published.offline_revocations and serial.bit_length() < _MIN_ENGINE_SERIAL_BITS:
+            raise InvalidRequest(
+                f"nothing was revoked, because the serial number {serial:x} is too short to come from the server's "
+                f"intermediate CA. {OFFLINE_REVOCATION_ADVICE}",
+                "serial",
+            )
         now = self._deps.clock.now()
         signers = [signer for signer in published.crl_signers if signer.certificate.not_valid_after_utc > now]
         if not signers:

@@ -87,6 +87,10 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "token-limited": "The token can now read only the certificates that match its restrictions.",
     "serial-revoked": "The certificate has been revoked, and the CRL lists it.",
     "serial-already-revoked": "The certificate was already revoked, and the CRL lists it.",
+    "unknown-serial-revoked": (
+        "The CRL lists the serial number. If an existing or offline root has signed the certificate directly, the "
+        "certificate stays valid until you revoke it with the root's own tool, and import the root's new CRL."
+    ),
     "root-added": "The new root has been created. Hosts get it at their agent's next run.",
     "root-retired": "The root has been retired. Hosts stop trusting it at their agent's next run.",
     "token-revoked": "The token has been revoked.",

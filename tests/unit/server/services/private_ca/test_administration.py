@@ -36,15 +36,28 @@ def test_other_texts_are_refused(text):
         parse_serial(text, "serial")
 
 
-@pytest.mark.parametrize("force", [False, True])
-async def test_unknown_number_that_may_be_decimal_is_not_revoked(force):
+def make_service_without_certificates(offline_revocations):
     signer = MagicMock()
     signer.certificate.not_valid_after_utc = datetime(2031, 1, 1, tzinfo=UTC)
     ca = AsyncMock()
-    ca.read_published.return_value = MagicMock(crl_signers=[signer])
+    ca.read_published.return_value = MagicMock(crl_signers=[signer], offline_revocations=offline_revocations)
     service = MagicMock(_find_certificate_by_serial=AsyncMock(return_value=None))
     service.configure_mock(**{"_deps.clock.now.return_value": datetime(2030, 1, 1, tzinfo=UTC)})
     service.get.return_value = ca
+    return service, ca
+
+
+@pytest.mark.parametrize(("serial", "force"), [("02", True), ("ff" * 16, True), (SERIAL, False)])
+async def test_serial_that_may_be_an_offline_roots_is_referred_to_the_roots_tool(serial, force):
+    service, ca = make_service_without_certificates({"root": frozenset()})
+    with pytest.raises(InvalidRequest, match=r"own tool.*storage ca-signed"):
+        await PrivateCaService.revoke_serial(service, "private", serial, force=force)
+    ca.revoker.revoke_serials.assert_not_called()
+
+
+@pytest.mark.parametrize("force", [False, True])
+async def test_unknown_number_that_may_be_decimal_is_not_revoked(force):
+    service, ca = make_service_without_certificates({})
     with pytest.raises(InvalidRequest, match=f"{int(DIGITS):#x} if the number is decimal, or 0x{DIGITS} if"):
         await PrivateCaService.revoke_serial(service, "private", DIGITS, force=force)
     ca.revoker.revoke_serials.assert_not_called()
