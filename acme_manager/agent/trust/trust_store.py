@@ -118,8 +118,10 @@ def format_crl_expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped
     expiry = describe_expiry(crl.expires_at, expired=crl.expires_at <= now)
     return (
         f"the CRL {expiry}, and from then on services that use it refuse all clients. "
-        f"Make sure that the agent runs and reaches the server. If no service uses {_CRL_FILE}, remove the issuer "
-        "from 'trust' and delete the file"
+        "If the CRL is that of an existing or offline root, create a new CRL with the root's tool, and run "
+        "`acme-manager-server storage ca-signed FILE` on the server. Otherwise, make sure that the agent runs and "
+        f"reaches the server. If no service uses {_CRL_FILE}, remove the issuer from the agent's configuration and "
+        "delete the file"
     )
 
 

@@ -36,6 +36,7 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
     try:
         certificates = x509.load_pem_x509_certificates(signed.encode()) if "BEGIN CERTIFICATE" in signed else []
         crls = extract_crls(signed)
+        current_crls = extract_crls(bundle)
         known_cas = list_ca_certificates(bundle)
         errors = [error for certificate in certificates for error in _find_ca_certificate_errors(certificate, now)]
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
@@ -43,7 +44,7 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
             f"the file can't be read: {error}. Check that its certificates and CRLs are complete and in PEM format"
         ) from error
     errors += [error for crl in crls for error in _find_crl_errors(crl, [*known_cas, *certificates], now)]
-    warnings = [warning for crl in crls for warning in _find_crl_warnings(crl, now)]
+    warnings = [warning for crl in crls for warning in _find_crl_warnings(crl, current_crls, now)]
     warnings += _find_strict_client_warnings(certificates)
     if errors:
         raise InvalidRequest("; ".join(errors))
@@ -160,9 +161,16 @@ def _find_crl_errors(crl: BundledCrl, cas: Sequence[x509.Certificate], now: date
         )
 
 
-def _find_crl_warnings(crl: BundledCrl, now: datetime) -> Iterator[str]:
+def _lacks_required_extensions(crl: BundledCrl) -> bool:
+    return crl.number is None or not crl.signer.key_id
+
+
+def _find_crl_warnings(crl: BundledCrl, current_crls: Sequence[BundledCrl], now: datetime) -> Iterator[str]:
     name = f"the CRL of '{crl.signer.name}'"
-    if crl.number is None or not crl.signer.key_id:
+    was_warned = any(
+        _lacks_required_extensions(current) for current in current_crls if current.signer.matches(crl.signer)
+    )
+    if _lacks_required_extensions(crl) and not was_warned:
         yield (
             f"{name} lacks the CRL number or the authorityKeyIdentifier that RFC 5280 requires. OpenSSL-based "
             "services accept the CRL. If another service refuses the CRL, turn on both extensions in the CA's existing "

@@ -56,7 +56,12 @@ _setting_options = combine_options(
     click.option("--description", metavar="TEXT", help="Shown to users who choose an issuer."),
     click.option("--restricted/--no-restricted", default=None, help="Require explicit permission to use the issuer."),
     click.option("--preferred-chain", metavar="ROOT", help="A root's common name, if the CA offers several chains."),
-    click.option("--default-days", type=_DAYS, metavar="N", help="The default lifetime. 0: the CA decides."),
+    click.option(
+        "--default-days",
+        type=_DAYS,
+        metavar="N",
+        help="The default lifetime. 0: the maximum if set, or else the CA decides.",
+    ),
     click.option("--max-days", type=_DAYS, metavar="N", help="The maximum lifetime. 0: no limit."),
     list_option("--fallback", metavar="ISSUER", help="Use these issuers while this CA fails."),
     no_test_option,

@@ -497,7 +497,14 @@ class PrivateCaService:
         chained = AffectedRecords(
             f"Current certificates chain to this root: {keys}.", counts_as_use=True, is_summary=True
         )
-        return self._impact.summarize("root", root.fingerprint, dependents, records=[chained] if current else [])
+        records = [chained] if current else []
+        if root.certificate in published.offline_revocations:
+            warning = (
+                "Hosts will also refuse the certificates that this root has issued with its own tool. The server has "
+                "no record of these certificates."
+            )
+            records.append(AffectedRecords(warning, counts_as_use=False))
+        return self._impact.summarize("root", root.fingerprint, dependents, records=records)
 
     async def analyze_revocations(self, issuer: str, serial_texts: Sequence[str]) -> list[Impact]:
         """Return the impact of revoking each serial number. Works on every node. Also raises InvalidRequest."""

@@ -79,6 +79,11 @@ def test_expired_crl_is_refused_and_a_crl_without_number_or_from_the_future_caus
     assert "not valid before" in early
 
 
+def test_warning_about_a_missing_crl_number_is_not_repeated_for_the_same_root():
+    root = new_root()
+    assert not validate_offline_root_import(build_root_crl(*root, NOW - DAY), build_root_crl(*root, NOW), NOW)
+
+
 def test_damaged_certificate_is_refused():
     with pytest.raises(InvalidRequest, match="can't be read"):
         validate_offline_root_import("", ca_certificate().replace("MI", "AA"), NOW)

@@ -61,3 +61,14 @@ async def test_unknown_number_that_may_be_decimal_is_not_revoked(force):
     with pytest.raises(InvalidRequest, match=f"{int(DIGITS):#x} if the number is decimal, or 0x{DIGITS} if"):
         await PrivateCaService.revoke_serial(service, "private", DIGITS, force=force)
     ca.revoker.revoke_serials.assert_not_called()
+
+
+async def test_retirement_of_an_offline_root_warns_about_the_roots_own_certificates():
+    root = MagicMock(fingerprint="ab")
+    service, ca = make_service_without_certificates({root.certificate: frozenset()})
+    ca.read_published.return_value.authorities = [root]
+    impact = MagicMock()
+    service.configure_mock(_find_root_usage=AsyncMock(return_value=([], [])), _impact=impact)
+    await PrivateCaService.analyze_retirement(service, "private", "ab")
+    [warning] = impact.summarize.call_args.kwargs["records"]
+    assert "with its own tool" in warning.sentence
