@@ -98,7 +98,13 @@ class MigrationGrants:
         self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
     ) -> Token:
         assert host.token is not None
-        missing = [certificate for certificate in certificates if self.enrollment.needs_grant(host, certificate)]
+        # The host has had each certificate with a result. If that access is gone, a person has removed it.
+        open_keys = {selection.certificate_key for selection in migration.selections if selection.outcome is None}
+        missing = [
+            certificate
+            for certificate in certificates
+            if certificate.key in open_keys and self.enrollment.needs_grant(host, certificate)
+        ]
         granted_keys = {*migration.granted_keys, *(certificate.key for certificate in missing)}
         await self.store.save(replace(migration, token_id=host.token.id, granted_keys=tuple(sorted(granted_keys))))
         if not missing:

@@ -29,7 +29,7 @@ from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.alerts.runbook import render_advice
 from acme_manager.domain.audit.entries import AuditOrigin
-from acme_manager.domain.certificates.certificate import CertificateParams
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.orders.causes import classify_issuance_error
@@ -125,9 +125,9 @@ class MigrationOrders:
             raise Conflict(f"the order for {selection.names[0]} is still running: wait for its result, and try again")
 
     async def _order_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
-        result = replace(selection, order=OrderState.ISSUED)
         try:
-            await self._obtain_certificate(migration, selection)
+            certificate = await self._obtain_certificate(migration, selection)
+            result = replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
         except OutcomeUnknown:  # the host repeats the order
             raise
         except AcmeManagerError as error:
@@ -137,7 +137,7 @@ class MigrationOrders:
         async with self.store.lock(migration.id) as current:
             await self.store.save(current.with_selections([result]))
 
-    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> None:
+    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
         if selection.is_used_up:
             raise Conflict(
                 f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
@@ -151,7 +151,7 @@ class MigrationOrders:
             if certificate is None or not self.planner.is_usable(certificate):
                 raise _build_changed_error(selection)
             self.rights.authorize_key(migration, certificate)
-            return
+            return certificate
         planned = migration.build_planned_certificate(selection.names, selection.dns_challenge)
         missing_challenge = self.planner.explain_missing_dns_challenge(planned)
         if missing_challenge:
@@ -162,8 +162,10 @@ class MigrationOrders:
             await self._check_request(self.rights.get_caller(migration), params)
         if not self.rights.find_certificate(migration, selection):
             await self._request(self.rights.get_caller(migration), params)
-        if not self.rights.find_certificate(migration, selection):
+        certificate = self.rights.find_certificate(migration, selection)
+        if certificate is None:
             raise _build_changed_error(selection)
+        return certificate
 
     async def _check_request(self, caller: Token, params: CertificateParams) -> None:
         """Raise the errors of a request that the server or the CA would refuse. Approvals are requested later."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 
 import msgspec
@@ -45,6 +45,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dns_challenge: str = ""
     route_names: tuple[str, ...] = ()
     reused_uid: str = ""
+    issued_uid: str = ""  # of the ordered or reused certificate, once the order has succeeded
     order: OrderState = OrderState.NOT_ORDERED
     error: str = ""
     outcome: SwitchOutcome | None = None
@@ -176,6 +177,14 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             if selection.key == key:
                 return selection
         raise InvalidRequest(f"nobody has confirmed the certificate '{key}': send only selected certificates")
+
+    def with_current_keys(self, key_by_uid: Mapping[str, str]) -> Migration:
+        """Return the migration with the keys that its issued certificates have after any renames."""
+        issued = [selection for selection in self.selections if selection.issued_uid in key_by_uid]
+        new_keys = {selection.certificate_key: key_by_uid[selection.issued_uid] for selection in issued}
+        moved = (replace(selection, certificate_key=key_by_uid[selection.issued_uid]) for selection in issued)
+        granted_keys = tuple(new_keys.get(key, key) for key in self.granted_keys)
+        return replace(self.with_selections(moved), granted_keys=granted_keys)
 
     def with_selections(self, changed: Iterable[Selection]) -> Migration:
         """Return the migration with new versions of some selections."""

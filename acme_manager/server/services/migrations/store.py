@@ -55,6 +55,7 @@ class MigrationStore:
 
     def __init__(self, deps: NodeDeps, invitations: InvitationStore) -> None:
         self._clock = deps.clock
+        self._tokens = deps.state.tokens
         self._invitations = invitations
         self._entries = deps.collections.open(HOST_MIGRATIONS)
         self._locks = KeyedLocks()
@@ -77,7 +78,7 @@ class MigrationStore:
         if INVITATION_ID_PATTERN.fullmatch(migration_id) and not is_known_missing:
             migration = await self._entries.stored.read(migration_id)
             if migration is not None and not HOST_MIGRATIONS.is_expired(migration, self._clock.now()):
-                return migration
+                return self._follow_renames(migration)
         try:
             invitation = await self._invitations.get_invitation(migration_id)
         except NotFound:
@@ -88,6 +89,12 @@ class MigrationStore:
             return None
         migration = msgspec.json.decode(invitation.record[MIGRATION_FIELD], type=Migration)
         return replace(migration, is_declined=invitation.is_cancelled)
+
+    def _follow_renames(self, migration: Migration) -> Migration:
+        """Take the certificates' current keys from the host's token, which every rename updates."""
+        token = self._tokens.get(migration.token_id)
+        bindings = token.bindings if token else ()
+        return migration.with_current_keys({binding.uid: binding.key for binding in bindings if binding.uid})
 
     async def get(self, migration_id: str) -> Migration:
         """Return a migration in any state. Raises NotFound."""
@@ -101,7 +108,7 @@ class MigrationStore:
 
     async def list_proposed(self) -> list[Migration]:
         """Return the migrations that have a proposal."""
-        migrations = (await self._entries.stored.read_all_or_skip()).values()
+        migrations = map(self._follow_renames, (await self._entries.stored.read_all_or_skip()).values())
         return [migration for migration in migrations if not HOST_MIGRATIONS.is_expired(migration, self._clock.now())]
 
     @asynccontextmanager

@@ -245,6 +245,29 @@ async def test_certificates_that_the_host_does_not_use_are_taken_back():
         await host.send("token", 409)
 
 
+async def test_undo_takes_back_a_renamed_certificate():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await install(api, SHOP, BLOG)
+        for old_id, new_id in ((f"alice/test/{BLOG}", "alice/news"), ("alice/news", "alice/journal")):
+            await host.report("migrated", SHOP, BLOG)
+            await api.client.post("/api/v1/certificate/rename", json={"id": old_id, "new_id": new_id}, headers=ADMIN)
+        assert await host.list_readable() == ["journal", SHOP]
+        await host.report("undone", BLOG)
+        assert (await host.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
+
+
+async def test_host_does_not_regain_a_certificate_that_was_removed_from_its_token():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await install(api, SHOP, BLOG)
+        await host.report("migrated", SHOP, BLOG)
+        (token,) = [token for token in api.harness.tokens.list_tokens() if token.enrolled_host]
+        kept = [binding for binding in token.bindings if binding.key.endswith(SHOP)]
+        await api.harness.tokens.change_keeping_secret(token.id, lambda current: current.with_bindings(kept))
+        await host.order(SHOP, BLOG)
+        await host.fetch_token()
+        assert await host.list_readable() == [SHOP]
+
+
 async def test_enrolled_host_keeps_its_token_and_its_earlier_certificates():
     async with open_api(lookup=make_lookup()) as api:
         bearer = (await install(api, SHOP)).bearer
