@@ -56,7 +56,10 @@ def unit(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
 
 
 def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True, timeout=30, check=False)
+    """Run systemd-analyze, and drop its warnings about the units of this machine's packages."""
+    result = subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True, timeout=30, check=False)
+    result.stderr = re.sub(r"(?m)^(/usr)?/lib/systemd/system/.*\n", "", result.stderr)
+    return result
 
 
 def test_units_pass_systemd_verification(unit: Path) -> None:
