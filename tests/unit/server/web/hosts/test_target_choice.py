@@ -208,7 +208,7 @@ async def test_add_host_page_offers_no_certificate_of_the_server() -> None:
         await api.harness.certificates.request(SERVER_CALLER, params)
         page = await (await administrator(api)).get("host-add")
         assert "Get certificates for a host" in page.text
-        assert "install an existing certificate" not in page.text
+        assert "choose below" not in page.text
         assert "No install command" not in page.text
 
 
