@@ -576,6 +576,7 @@ class AgentRunner:
                     HostReportSender, inspect_installed_files, plan_input, timeout=math.inf
                 ),
             )
+        self.trust_files.record_failed_exports(context.config.trust_exports, manual_steps)
         report = attrs.evolve(
             build_host_report(
                 get_reported_host_name(),

@@ -19,7 +19,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.config.model import trust_files_identity
+from acme_manager.agent.config.model import TrustExport, trust_files_identity
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import InstallRefused, read_text_or_empty
@@ -80,6 +80,11 @@ class TrustFileUpdater:
             if warning:
                 problems.append(_build_trust_step(crl.issuer, warning))
         return problems
+
+    def record_failed_exports(self, exports: Sequence[TrustExport], steps: Sequence[ManualStep]) -> None:
+        """Count an issuer's update as failed if a service can't read its exported CRLs, or was not reloaded."""
+        failed_identities = {step.certificate for step in steps}
+        self._failed_issuers.update(export.issuer for export in exports if export.identity in failed_identities)
 
     async def list_crls_for_report(self, certificate_dir: Path | None) -> tuple[InstalledCrl, ...]:
         """Return the installed CRLs as a report lists them."""

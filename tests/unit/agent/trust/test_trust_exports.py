@@ -74,8 +74,10 @@ async def test_failed_reload_outlasts_a_new_crl(host, ca, folder):
     assert (await host.run()).exit_code == COMMAND_FAILED
     publish(host, [ca], [1, 2])
     assert ((await host.run()).exit_code, read_status(host)) == (COMMAND_FAILED, "reload failed")
+    assert host.server.reports[-1]["crls"][0].get("update_failed")
     (host.folder / "broken").unlink()
     assert ((await host.run()).exit_code, read_status(host), count_reloads(host)) == (OK, "installed", 1)
+    assert not host.server.reports[-1]["crls"][0].get("update_failed")
 
 
 async def test_unreadable_file_is_repaired_and_closed_folder_is_reported(host, ca, folder):
@@ -85,6 +87,7 @@ async def test_unreadable_file_is_repaired_and_closed_folder_is_reported(host, c
     folder.parent.chmod(0o700)
     [problem] = (await host.run()).problems
     assert f"chmod a+x {folder.parent}`" in problem
+    assert host.server.reports[-1]["crls"][0].get("update_failed")
     assert ((folder / "crl.pem").stat().st_mode & 0o777, read_status(host)) == (0o644, "outdated")
 
 

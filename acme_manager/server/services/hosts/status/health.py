@@ -40,7 +40,10 @@ def evaluate_host_problem(host: HostReport, outages: Iterable[HostOutage], now: 
 def _build_host_reason(outage: HostOutage) -> HealthReason:
     prediction = outage.prediction
     if prediction.crl_issuer:
-        message = f"The CRL of {prediction.crl_issuer} is not being updated. With an expired CRL, all clients fail."
+        message = (
+            f"The CRL of {prediction.crl_issuer} is not being updated, so services may admit revoked clients. "
+            "With an expired CRL, all clients fail."
+        )
         return _build_reason(outage, ReasonCode.CRL_NOT_UPDATED, message, "host CRL")
     title = format_certificate_title(CertificateId.from_key(prediction.certificate))
     if outage.is_revoked:
