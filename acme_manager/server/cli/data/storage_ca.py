@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.cli.output_file import CSR, parse_output_path, require_replaceable_output
@@ -103,6 +104,13 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
         print(
             "A trial certificate was verified against the root. The new intermediate CA takes over within a week, or "
             "immediately if there is no other valid intermediate CA."
+        )
+    if rotation and not rotation.certificate_ids:
+        fingerprint = rotation.current_root.fingerprint(SHA256()).hex()
+        print(
+            "Until then, new certificates chain to the earlier root, which no managed certificate uses. If nothing "
+            "else needs that root, switch at once: wait until 'acme-manager issuer list-roots ISSUER' lists both "
+            f"roots, and run:\n  acme-manager issuer retire-root ISSUER {fingerprint}"
         )
     print(CRL_REMINDER)
 

@@ -88,7 +88,7 @@ class InitFlags(NewKeyFlags):
         "ca",
         "",
         f"ACME CA to use: {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory. {NO_ACME_CA} sets up a new "
-        "server with only a private CA.",
+        "server with only a private CA. To keep an existing root CA, use -no-issuer instead.",
     )
     no_issuer: bool = flag(
         "no-issuer", False, "Set up a new server without a CA. Administrators add issuers while the server runs."

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.hashes import SHA256
 
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.keys import read_private_key
@@ -51,6 +52,13 @@ async def test_root_rotation_lists_certificates_and_asks_on_a_terminal(tmp_path,
 
         await storage_ca.import_signed_file(config, CaImportFlags(), str(file))
         assert get_newest_root(await records.read_builtin_bundle()) == root.certificate
+        assert "retire-root" not in capsys.readouterr().out
+
+        await records.replace_builtin_bundle(await records.read_builtin_bundle(), bundle)
+        path = f"{harness.base.certificate_prefix}/alice/laptop"
+        await harness.storage.put(path, {"cert": ""}, expected=(await harness.storage.get(path)).version)
+        await storage_ca.import_signed_file(config, CaImportFlags(yes=True), str(file))
+        assert f"retire-root ISSUER {get_newest_root(bundle).fingerprint(SHA256()).hex()}" in capsys.readouterr().out
 
         file.write_text(root.sign_crl(1))  # a new CRL needs no confirmation
         await storage_ca.import_signed_file(config, CaImportFlags(), str(file))
