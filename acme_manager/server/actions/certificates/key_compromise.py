@@ -85,6 +85,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
             "not reported since the server was upgraded. Find out which token the agent on that host is configured "
             "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
         )
+    await current_services().migrations.store.decline_without_token(plan.report.owner, plan.report.report.host)
     await revoke_tokens_with_audit([used.token for used in plan.tokens])
     for used in plan.certificates:
         if used.deletion_id:  # before a bulk operation occupies the ID

@@ -90,7 +90,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     planner = current_services().migrations.planner
     is_staging = planner.is_staging(migration)
     end_reason = current_services().migrations.rights.explain_early_end(migration)
-    state = MigrationState.ENDED if end_reason else migration.state
+    state = current_services().migrations.rights.determine_state(migration)
     warnings = list(migration.warnings)
     if state is MigrationState.PROPOSED:
         refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)

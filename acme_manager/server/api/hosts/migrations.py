@@ -29,6 +29,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.server.services.migrations.record import Migration
 
 routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 
@@ -91,8 +92,13 @@ async def list_host_migrations() -> Response:
     return await paginate_as_json(
         current_services().migrations.store.list_proposed,
         attrgetter("sort_key"),
-        lambda migration: msgspec.convert(migration, MigrationSummaryResponse, from_attributes=True),
+        _summarize_migration,
     )
+
+
+def _summarize_migration(migration: Migration) -> MigrationSummaryResponse:
+    summary = msgspec.convert(migration, MigrationSummaryResponse, from_attributes=True)
+    return msgspec.structs.replace(summary, state=current_services().migrations.rights.determine_state(migration))
 
 
 @routes.get("/<id>")

@@ -124,6 +124,7 @@ class MigrationGrants:
             reported = [self._apply_result(stored, result) for result in results]
             migration = stored.with_selections(reported)
             kept_keys = {selection.certificate_key for selection in migration.selections if not selection.is_abandoned}
+            kept_keys |= await self._find_keys_reused_after_failure(migration, reported)
             abandoned = [selection for selection in reported if selection.certificate_key not in kept_keys]
             migration = await self._remove_grants(migration, {selection.certificate_key for selection in abandoned})
             for selection in abandoned:
@@ -132,6 +133,24 @@ class MigrationGrants:
             if kept_keys or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
                 return await self.store.save(migration), None
             return await self.store.save(replace(migration, token_id="")), token
+
+    async def _find_keys_reused_after_failure(self, migration: Migration, reported: Sequence[Selection]) -> set[str]:
+        """Return the certificate keys of failed switches that another migration of the same host has taken over.
+
+        The grant still belongs to `migration`, so an undo of only the other migration doesn't remove the access.
+        """
+        failed_keys = {
+            selection.certificate_key for selection in reported if selection.outcome is SwitchOutcome.NOT_MIGRATED
+        }
+        if failed_keys.isdisjoint(migration.granted_keys):
+            return set()
+        return failed_keys.intersection(
+            selection.certificate_key
+            for other in await self.store.list_proposed()
+            if other.id != migration.id and other.token_id == migration.token_id
+            for selection in other.selections
+            if selection.reused_uid and selection.order is OrderState.ISSUED
+        )
 
     def _apply_result(self, migration: Migration, result: SwitchResult) -> Selection:
         if result.outcome not in set(SwitchOutcome):

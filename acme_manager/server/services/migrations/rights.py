@@ -7,6 +7,7 @@ import attrs
 from acme_manager.common.errors import AccessDenied, Conflict
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, InstallCommands
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
@@ -62,6 +63,10 @@ class MigrationRights:
         except AccessDenied as error:
             return str(error)
         return ""
+
+    def determine_state(self, migration: Migration) -> MigrationState:
+        """Return the state that people see, which includes an early end."""
+        return MigrationState.ENDED if self.explain_early_end(migration) else migration.state
 
     def find_certificate(self, migration: Migration, selection: Selection) -> Certificate | None:
         """Return the certificate of a selection, if it exists as it was confirmed."""

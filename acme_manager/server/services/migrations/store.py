@@ -7,7 +7,7 @@ uses up the invitation, and the leader then keeps the migration in a collection.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
 import msgspec
@@ -116,6 +116,14 @@ class MigrationStore:
         """Yield the current migration, which no other task changes while the block runs. Raises NotFound."""
         async with self._locks.hold(migration_id):
             yield await self.get(migration_id)
+
+    async def decline_without_token(self, owner: str, host: str) -> None:
+        """Decline a host's migrations that have no token, and that therefore no revocation ends."""
+        for listed in await self.list_proposed():
+            if (listed.owner, listed.host) == (owner, host) and not (listed.token_id or listed.is_declined):
+                with suppress(NotFound):  # the migration has just expired
+                    async with self.lock(listed.id) as migration:
+                        await self.save(replace(migration, is_declined=True))
 
     async def save_proposal(self, migration: Migration, invitation: Invitation) -> Migration:
         """Use up the invitation, and store the migration. Raises Conflict if another host has used the invitation."""

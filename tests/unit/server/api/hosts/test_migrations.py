@@ -356,3 +356,28 @@ async def test_older_agents_and_nodes_get_advice(monkeypatch):
         response = await api.client.post("/api/v1/migrations", json={"owner": "alice", "issuer": "test"}, headers=ADMIN)
         assert response.status_code == 409
         assert b"upgrade all nodes" in await response.get_data()
+
+
+async def test_lock_out_ends_all_migrations_of_the_host():
+    async with open_api(lookup=make_lookup()) as api:
+        interrupted = await start_confirmed(api, BLOG)
+        other_host = attrs.evolve(await MigratingHost.create(api.client), name="web-8")
+        await other_host.submit(propose(BLOG))
+        host = await install(api, SHOP)
+        await api.client.post("/api/v1/certificate/report", json={"host": host.name}, headers=host.headers)
+        await api.client.post("/api/v1/hosts/lock-out", json={"owner": "alice", "host": host.name}, headers=ADMIN)
+        await interrupted.send("orders", 409, keys=[BLOG])
+        listed = await (await api.client.get("/api/v1/migrations", headers=ADMIN)).get_json()
+        states = {migration["id"]: migration["state"] for migration in listed}
+        assert states == {interrupted.id: "declined", host.id: "ended", other_host.id: "proposed"}
+
+
+async def test_failure_keeps_the_certificate_that_a_newer_migration_uses():
+    async with open_api(lookup=make_lookup()) as api:
+        older = await install(api, SHOP, BLOG)
+        newer = await install(api, SHOP, bearer=older.bearer)
+        await newer.report("migrated", SHOP)
+        await older.report("not_migrated", SHOP, BLOG)
+        assert (await newer.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
+        await older.report("undone", SHOP)
+        assert not list_domains(api)
