@@ -252,6 +252,20 @@ async def get_migration(viewer: Viewer, migration_id: str) -> Migration:
     return migration
 
 
+async def list_open_migrations(viewer: Viewer) -> list[Migration]:
+    """Return the visible migrations that wait for a decision, then the confirmed migrations. Raises AccessDenied."""
+    if not viewer.is_admin_or_auditor:
+        viewer.require_token_manager(viewer.owner)
+    migrations = current_services().migrations
+    open_migrations = [
+        migration
+        for migration in await migrations.store.list_proposed()
+        if viewer.can_see_owner(migration.owner)
+        and migrations.rights.determine_state(migration) in {MigrationState.PROPOSED, MigrationState.CONFIRMED}
+    ]
+    return sorted(open_migrations, key=lambda migration: (bool(migration.selections), migration.sort_key))
+
+
 async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
     viewer.require_token_manager(viewer.owner)
     migration = await get_migration(viewer, migration_id)

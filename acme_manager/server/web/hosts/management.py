@@ -63,6 +63,7 @@ from acme_manager.server.actions.hosts.management import (
     request_redeployment,
     revoke_tokens_and_remove_host,
 )
+from acme_manager.server.actions.hosts.migrations import list_open_migrations
 from acme_manager.server.actions.lan_names import preview_lan_names
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
@@ -324,11 +325,14 @@ async def submit_generate_install_command() -> Response:
 
 @routes.get("/install-commands")
 async def show_install_commands_page() -> Response:
-    """List the install commands that can still be used."""
+    """List the install commands that can still be used, and the open migrations."""
     viewer = await get_current_viewer()
     commands = await list_open_install_commands(viewer)
     return await render_page(
-        "hosts/install_commands.html", viewer, page=await paginate(commands, attrgetter("sort_key"))
+        "hosts/install_commands.html",
+        viewer,
+        page=await paginate(commands, attrgetter("sort_key")),
+        migrations=await list_open_migrations(viewer),
     )
 
 

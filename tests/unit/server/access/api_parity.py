@@ -65,7 +65,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /host-migration": ["GET /migrations/{id}"],
     "POST /host-migration": ["POST /migrations/{id}/confirm"],
     "POST /host-migration-decline": ["POST /migrations/{id}/decline"],
-    "GET /install-commands": ["GET /enrollments"],
+    "GET /install-commands": ["GET /enrollments", "GET /migrations"],
     "POST /install-command-cancel": ["DELETE /enrollments/{id}"],
     "POST /host-remove": ["DELETE /hosts/{owner}/{name}", "DELETE /token/{token_id}"],
     "POST /host-lock-out": ["POST /hosts/lock-out"],

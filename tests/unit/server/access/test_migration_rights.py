@@ -105,3 +105,16 @@ async def test_confirmation_ends_with_the_rights_of_the_person(method, path, bod
         shown = await host.review()
         assert (shown["state"], shown["created_by"]) == ("ended" if status == 403 else "declined", "oidc bob")
         assert {certificate["status"] for certificate in shown["certificates"]} == {"Stopped"}
+
+
+async def test_member_finds_the_open_migrations_of_only_the_team():
+    async with open_confirmed_migration() as (site, confirmed):
+        waiting = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
+        declined = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
+        foreign = await MigratingHost.create(site.api.client, issuer=ISSUER)
+        for host in (waiting, declined, foreign):
+            await host.submit(propose(BLOG))
+        await declined.decide("decline")
+        assert 'href="install-commands"' in (await site.browsers["ann"].get("hosts")).body
+        page = await site.browsers["ann"].get("install-commands")
+        assert re.findall(r"host-migration\?id=([\w-]+)", page.body) == [waiting.id, confirmed.id]
