@@ -345,7 +345,9 @@ def make_services(
         imports=build_import_services(deps, core, administration.impact.analyzer),
         private_cas=private_cas,
         discovery=discovery,
-        endpoints=build_endpoint_services(deps, endpoints, discovery, private_cas, core.orders.store, core.token_users),
+        endpoints=build_endpoint_services(
+            deps, endpoints, discovery, private_cas, core.orders.store, core.host_reports, core.token_users
+        ),
         tlsa=build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
         client_orders=_build_client_orders(deps, core),
         search=build_search_services(deps, core),

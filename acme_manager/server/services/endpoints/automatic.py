@@ -16,6 +16,7 @@ from acme_manager.domain.endpoints.state import EndpointState
 from acme_manager.server.services.endpoints.name_plan import NamePlan
 from acme_manager.server.services.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import LazyCertificateIndex
@@ -34,6 +35,7 @@ class AutomaticEndpointUpdater:
         self,
         deps: NodeDeps,
         registry: EndpointRegistry,
+        reports: HostReportRegistry,
         token_users: TokenUsers,
         rechecks: RecheckScheduler,
         check_requested: WakeupEvent,
@@ -41,7 +43,7 @@ class AutomaticEndpointUpdater:
         self._deps = deps
         self._registry = registry
         self._token_users = token_users
-        self._reports = token_users.reports
+        self._reports = reports
         self._rechecks = rechecks
         self._check_requested = check_requested
         self._by_uid = LazyCertificateIndex(deps.state.certificates, lambda certificate: [certificate.ref.uid])

@@ -28,10 +28,10 @@ class RecheckScheduler:
 
     def note_verification(self, certificate_key: str) -> bool:
         """Note that a host may have repaired a certificate's automatic endpoints. Return True if a check is due now."""
-        now = self._deps.clock.now().timestamp()
+        unix_now = self._deps.clock.now().timestamp()
         failing = self._registry.list_failing_automatic_statuses(certificate_key)
         self._reported_keys.update(status.endpoint.key for status in failing)
-        return any(status.state.checked_at + _MIN_REPORT_RECHECK_SECONDS <= now for status in failing)
+        return any(status.state.checked_at + _MIN_REPORT_RECHECK_SECONDS <= unix_now for status in failing)
 
     async def schedule_rechecks(self, now: int) -> None:
         """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""

@@ -17,6 +17,7 @@ from acme_manager.server.services.endpoints.recorder import EndpointCheckRecorde
 from acme_manager.server.services.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.endpoints.store import EndpointStore
 from acme_manager.server.services.endpoints.trust import EndpointTrustLoader
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.private_ca.administration import PrivateCaService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -44,17 +45,18 @@ def build_endpoint_services(
     discovery: DiscoveryInventory,
     private_cas: PrivateCaService,
     certificates: CertificateStore,
+    reports: HostReportRegistry,
     token_users: TokenUsers,
 ) -> EndpointServices:
     """Build the services, and register their background tasks."""
     tasks = deps.tasks
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
-    recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates, token_users.reports)
+    recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates, reports)
     rechecks = RecheckScheduler(deps, registry, trust)
     checker = EndpointChecker(deps, registry, recorder, budget, rechecks, discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
-    automatic = AutomaticEndpointUpdater(deps, registry, token_users, rechecks, checker.wakeup)
+    automatic = AutomaticEndpointUpdater(deps, registry, reports, token_users, rechecks, checker.wakeup)
     confirmations = AddressConfirmations(deps, registry, checker)
     deps.context.registry.register(EndpointMetrics(registry, automatic))
     tasks.on_leader.add_periodic_worker(
