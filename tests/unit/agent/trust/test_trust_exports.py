@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 import yaml
 
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.verification.last_check import read_last_checks
 from acme_manager.common.errors import ConfigInvalid
 from tests.fakes.crl_ca import CrlCa
@@ -66,6 +68,15 @@ async def test_service_is_reloaded_only_for_changes_that_it_does_not_notice(host
     publish(host, [ca, CrlCa()], [1, 2])
     await host.run()
     assert count_reloads(host) == reloads + 1
+
+
+async def test_agent_with_a_revoked_token_still_installs_new_crls(host, ca, folder):
+    configure(host, folder, "freeradius")
+    await host.run()
+    publish(host, [ca], [1, 2])
+    with patch.object(type(host.server), "list_certificates", side_effect=ServerRejectedRequest("revoked", 401)):
+        assert (await host.run()).exit_code == UNREACHABLE
+    assert ((folder / "crl.pem").read_text(), count_reloads(host)) == (host.server.trust_bundle[1], 2)
 
 
 async def test_failed_reload_outlasts_a_new_crl(host, ca, folder):
