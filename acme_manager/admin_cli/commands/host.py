@@ -298,6 +298,11 @@ def _add_trust_target(
     body = {"issuer": issuer, "target": target_id}
     enrollment = client.request("POST", "/enrollments", query={"owner": owner}, body=body).json()
     print_target_notes(targets[target_id])
+    if not owner:
+        print_note(
+            "A host can get only the certificates of its owner. "
+            "If the host will need another team's certificates, repeat this command with --owner."
+        )
     _print_install_command(session, enrollment, "the host", unattended=unattended)
 
 

@@ -72,6 +72,7 @@ async def test_cli_prints_the_command_or_the_correct_usage():
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
         for arguments, expected in (
             ("--target openvpn --issuer test", "-target=openvpn"),
+            ("--target openvpn --issuer test", "--owner"),
             ("--target openvpn", "Add --issuer"),
             ("www --target openvpn", "and no certificate"),
             ("--target java", "needs a certificate"),
