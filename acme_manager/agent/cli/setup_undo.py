@@ -353,7 +353,7 @@ def _print_undo_summary(
         print(f"To undo every setup, run `{_UNDO_ALL_COMMAND}`.")
     elif earlier_setups:
         print(
-            "Only the most recent setup was undone. This host is still set up for the certificate "
+            "Only the most recent setup was undone. This host is still set up for "
             f"{earlier_setups[0].metadata.name}. To undo that setup too, run this command again. "
             f"To undo every setup, run `{_UNDO_ALL_COMMAND}`."
         )
