@@ -60,6 +60,7 @@ from acme_manager.server.services.audit.outbox import (
 )
 from acme_manager.server.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.server.services.backup.facts import Facts, StoredFacts
+from acme_manager.server.services.backup.offline_root import warn_about_restored_root_crl
 from acme_manager.server.services.backup.restore_record import (
     OverwrittenState,
     announce_restore,
@@ -283,6 +284,7 @@ async def _merge_facts(storage: Storage, prefix: str, facts: Facts) -> None:
     """Add facts to restored storage, and have the nodes compare their CRLs with the added revocations."""
     await StoredFacts(storage, prefix).merge(facts)
     await announce_offline_change(storage, prefix)
+    await warn_about_restored_root_crl(storage, prefix)
 
 
 async def _read_identity(vault: VaultConfig) -> tuple[StorageIdentity | None, int]:

@@ -50,6 +50,7 @@ from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.server.services.backup.configuration import BackupConfiguration
 from acme_manager.server.services.backup.facts import StoredFacts
+from acme_manager.server.services.backup.offline_root import warn_about_restored_root_crl
 from acme_manager.server.services.backup.restore_record import (
     OverwrittenState,
     open_fence_store,
@@ -467,6 +468,7 @@ class BackupRestorer:
 
     async def finish_restore(self, overwritten: OverwrittenState | None = None) -> None:
         """Open the review of the restore, and release storage to the nodes."""
+        await warn_about_restored_root_crl(self.storage, self.prefixes["certificate_prefix"])
         later_revocations = await self._facts.list_later_revocations()
         overwritten = replace(overwritten or OverwrittenState(), later_revocations=later_revocations)
         await record_restore(
