@@ -24,11 +24,9 @@ from acme_manager.common.errors import (
     EmbeddedStorageFailed,
     EmbeddedStorageUnusable,
     IssuanceFailed,
-    StorageUnavailable,
 )
 from acme_manager.common.storage.errors import VaultNoResponseError, is_transient_error
 from acme_manager.common.storage.transport import VaultTransport
-from acme_manager.common.storage.vault import VaultStorage
 from acme_manager.server.embedded_storage import certificates
 from acme_manager.server.embedded_storage.admin_client import BaoAdminClient
 from acme_manager.server.embedded_storage.certificates import NodeCertificate, issue_node_certificate
@@ -43,7 +41,7 @@ from acme_manager.server.embedded_storage.node import (
     StoragePeerClient,
 )
 from acme_manager.server.embedded_storage.step_down import step_down
-from acme_manager.server.embedded_storage.supervisor import open_embedded_storage
+from acme_manager.server.embedded_storage.supervisor import OpenBaoSupervisor, open_embedded_storage
 from acme_manager.server.services.runtime.storage import must_start_embedded_storage, run_embedded_storage
 from tests.integration.site import eventually
 from tests.integration.storage.embedded_node import FLAGS, KEY, build_config, find_openbao_pid, open_test_storage
@@ -143,16 +141,9 @@ async def test_storage_folder_contains_no_key_material(tmp_path: Path) -> None:
     assert re.search(rb"Max core file size +0 +0 ", seen)  # it would lie in the folder
 
 
-async def is_upgraded_storage_usable(storage: VaultStorage) -> bool:
-    """Read the recorded key, and set up a private CA. Return False while OpenBao restarts because its port is new."""
-    try:
-        assert (await storage.get(KEY)).value == {"a": "b"}
-        with suppress(IssuanceFailed):  # the second time, it is there
-            await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
-        await storage.get_pki_engine("pki").send_request("POST", "config/crl", {"expiry": "72h"})
-    except StorageUnavailable:
-        return False
-    return True
+async def has_settled_on_its_port(supervisor: OpenBaoSupervisor) -> bool:
+    """Return True once Raft has this node's address. Data from another port makes OpenBao restart after two seconds."""
+    return supervisor.is_only_member() and supervisor.usable.is_set()
 
 
 async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_that_have_them(tmp_path: Path) -> None:
@@ -164,9 +155,12 @@ async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_t
             run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor,
             open_test_storage(config) as storage,
         ):
-            await eventually(partial(is_upgraded_storage_usable, storage))
             assert supervisor is not None
-            await supervisor.usable.wait()
+            await eventually(partial(has_settled_on_its_port, supervisor))
+            assert (await storage.get(KEY)).value == {"a": "b"}
+            with suppress(IssuanceFailed):  # the mount exists after the first start
+                await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
+            await storage.get_pki_engine("pki").send_request("POST", "config/crl", {"expiry": "72h"})
             await assert_roles_need_no_default_policy(folder)
             assert f"remove {folder}/data/open-copies" in str((await supervisor.check_health())["storage copies"])
             assert not [*folder.glob("*.key"), *folder.glob("*.pem"), *folder.glob("*.json")]
