@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     import pytest
 
 _SLOWEST_FILE_COUNT = 20
+_MAX_ERROR_CHARACTERS = 300
 
 
 @attrs.define(eq=False)
@@ -25,6 +27,7 @@ class Results:
     expected_count: int = 0
     finished_count: int = 0
     failed: set[str] = attrs.field(factory=set)
+    _errors: dict[str, str] = attrs.field(factory=dict)
     _passed: set[str] = attrs.field(factory=set)
     _skip_reasons: dict[str, str] = attrs.field(factory=dict)
     _wall_seconds: Counter[str] = attrs.field(factory=Counter)
@@ -36,6 +39,7 @@ class Results:
         if report.failed:
             sections = [f"--- {title}\n{text}" for title, text in report.sections]
             self.add_failure(name, "\n".join([report.longreprtext, *sections]))
+            self._errors.setdefault(name, _summarize_error(report.longreprtext))
         elif hasattr(report, "wasxfail"):
             self.add_skip(name, "expected failure")
         elif report.skipped:
@@ -77,7 +81,8 @@ class Results:
         _print_cpu_table("Slowest files", self._cpu_seconds.most_common(_SLOWEST_FILE_COUNT))
         self.print_progress(f"{read_cpu_seconds():.0f} CPU seconds")
         for name in sorted(self.failed):
-            print(f"FAILED {name}")
+            error = self._errors.get(name)
+            print(f"FAILED {name} - {error}" if error else f"FAILED {name}")
         reasons = Counter(self._skip_reasons.values()).most_common()
         if reasons:
             print("Skipped: " + "; ".join(f"{reason} ({count})" for reason, count in reasons))
@@ -89,6 +94,13 @@ class Results:
             table.write("wall_seconds\tcpu_seconds\tfile\n")
             for file, cpu_seconds in self._cpu_seconds.most_common():
                 table.write(f"{self._wall_seconds[file]:.2f}\t{cpu_seconds:.2f}\t{file}\n")
+
+
+def _summarize_error(traceback: str) -> str:
+    """Return the error lines of pytest's traceback as one line. For an exception group, return the last exception."""
+    error_lines = re.findall(r"(?m)^E +(.+)", traceback)
+    grouped_errors = re.findall(r"(?m)^ +\| ([\w.]+(?:: .*)?)$", traceback)
+    return " ".join(error_lines or grouped_errors[-1:])[:_MAX_ERROR_CHARACTERS]
 
 
 def _find_suite(file: str) -> str:

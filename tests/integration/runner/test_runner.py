@@ -59,6 +59,10 @@ def start_runner(folder, sources, *arguments):
             runner.kill()
 
 
+def without_errors(lines):
+    return [line.partition(" - ")[0] for line in lines]
+
+
 def run(folder, sources, *arguments):
     """Return the exit status and the lines of the output."""
     with start_runner(folder, sources, *arguments) as runner:
@@ -90,13 +94,15 @@ def test_each_test_is_collected_once_runs_once_and_counts_once(tmp_path):
             assert number != 7
 
         def test_teardown(request):
-            request.addfinalizer(lambda: 1 / 0)
+            @request.addfinalizer
+            def fail():
+                raise ExceptionGroup("nursery", [KeyError(1)])
     """
     status, lines = run(tmp_path, {"unit/test_a.py": source}, "usual", "--timings", "timings")
     assert status == 1
     assert lines[-4:] == [
-        "FAILED tests/unit/test_a.py::test_number[7]",
-        "FAILED tests/unit/test_a.py::test_teardown",
+        "FAILED tests/unit/test_a.py::test_number[7] - assert 7 != 7",
+        "FAILED tests/unit/test_a.py::test_teardown - KeyError: 1",
         "Skipped: too small (2)",
         "17 passed, 2 failed, 2 skipped",
     ]
@@ -161,7 +167,7 @@ def test_crash_fails_its_test_and_the_other_tests_still_run(tmp_path, crash):
 def test_problem_outside_the_tests_fails_the_run(tmp_path, sources, arguments, failure):
     status, lines = run(tmp_path, {"test_a.py": PASSING, **sources}, "all", *arguments)
     assert status == 1
-    assert f"FAILED {failure}" in lines
+    assert f"FAILED {failure}" in without_errors(lines)
 
 
 def test_leaked_process_fails_the_run(tmp_path):
@@ -186,7 +192,10 @@ def test_leaked_process_fails_the_run(tmp_path):
 def test_marked_test_starts_first_and_exitfirst_stops_the_run(tmp_path):
     sources = {"browser/test_a.py": PASSING, "browser/test_b.py": "@pytest.mark.starts_first\ndef test_b(): 1 / 0"}
     _, lines = run(tmp_path, sources, "all", "-x")
-    assert lines[-3:-1] == ["FAILED tests that did not run: 1", "FAILED tests/browser/test_b.py::test_b"]
+    assert without_errors(lines[-3:-1]) == [
+        "FAILED tests that did not run: 1",
+        "FAILED tests/browser/test_b.py::test_b",
+    ]
 
 
 def test_marked_test_is_repeated_on_vault_if_installed(tmp_path):
@@ -201,7 +210,10 @@ def test_marked_test_is_repeated_on_vault_if_installed(tmp_path):
     assert lines[-2:] == ["Skipped: HashiCorp Vault is not installed (1)", "1 passed, 0 failed, 1 skipped"]
     (tmp_path / "vault").touch(mode=0o755)
     _, lines = run(tmp_path, {}, "all")
-    assert lines[-2:] == ["FAILED tests/test_a.py::test_storage (on Vault)", "1 passed, 1 failed, 0 skipped"]
+    assert without_errors(lines[-2:]) == [
+        "FAILED tests/test_a.py::test_storage (on Vault)",
+        "1 passed, 1 failed, 0 skipped",
+    ]
 
 
 @pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create network namespaces")
