@@ -9,14 +9,11 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import (
-    Notification,
-    NotificationState,
-    list_due_notifications,
-    mark_notification_delivered,
-    mark_notifications_attempted,
-    track_active_alerts,
-)
+from acme_manager.domain.notifications.delivery import mark_notification_delivered, mark_notifications_attempted
+from acme_manager.domain.notifications.messages import Notification
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import NotificationState
+from acme_manager.domain.notifications.tracking import track_active_alerts
 
 _DELAY_SECONDS = 900.0
 _ALERTS = {"x": Alert(key="x", severity=Severity.BAD, title="It is broken")}

@@ -13,7 +13,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.notifications.schedule import NotificationState
+from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _REMINDER_DAYS = (30, 14, 7, 3, 1)  # before the outage

@@ -28,7 +28,7 @@ from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.proxy_transport import record_proxy_rejection_from_output, strip_rejected_proxy_password
 from acme_manager.common.net.tls import get_shared_tls_context
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.times import format_rfc3339
 

@@ -22,7 +22,7 @@ from markdown_it import MarkdownIt
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.email_settings import EmailSettings, change_email_url
-from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
+from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.server.notifiers import send
 from acme_manager.server.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver

@@ -14,7 +14,7 @@ import httpx
 import trio
 
 from acme_manager.common.errors import DnsFailed
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.server.dns.challenge import TxtQueryResult
 from acme_manager.server.dns.propagation import PropagationTiming
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource

@@ -12,7 +12,7 @@ import httpx
 import trio
 
 from acme_manager.common.observability.recent_warnings import recent_warnings
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.times import format_rfc3339, parse_go_time
 from tests.simulation.alerts.external_systems import DNS_ZONES, Outside
 from tests.simulation.alerts.logs import use_production_logging

@@ -1,6 +1,6 @@
 """Sends notifications about alerts: from the leader, or without a leader from the first node that can.
 
-The leader stores which notifications were sent (domain/notifications/schedule.py). Without a leader no node can write
+The leader stores which notifications were sent (domain/notifications/state.py). Without a leader no node can write
 to storage, so each node keeps its own state and publishes it: the nodes take turns, and a node that sees another's
 notification stays silent. The next leader adopts that state, and reports that the cluster has recovered.
 """
@@ -25,28 +25,31 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.notifications.reminders import schedule_reminders
-from acme_manager.domain.notifications.schedule import (
-    DIGEST_KEY,
-    Notification,
-    NotificationState,
+from acme_manager.domain.notifications.delivery import (
     apply_send_result,
+    is_retry_delayed,
+    iter_targets_in_backoff,
+    mark_notification_delivered,
+    mark_notifications_attempted,
+    prune_lagging_targets,
+)
+from acme_manager.domain.notifications.digest import (
     build_digest_notification,
+    find_due_digest_month,
+    initialize_digest_month,
+)
+from acme_manager.domain.notifications.messages import Notification
+from acme_manager.domain.notifications.reminders import schedule_reminders
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import (
+    DIGEST_KEY,
+    NotificationState,
     downgrade_state_to_format_11,
     downgrade_state_to_format_28,
     downgrade_state_to_format_31,
     filter_state_by_alert,
-    find_due_digest_month,
-    initialize_digest_month,
-    is_retry_delayed,
-    iter_targets_in_backoff,
-    list_due_notifications,
-    mark_notification_delivered,
-    mark_notifications_attempted,
-    merge_states_from_other_nodes,
-    prune_lagging_targets,
-    track_active_alerts,
 )
+from acme_manager.domain.notifications.tracking import merge_states_from_other_nodes, track_active_alerts
 from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.alerts.alerts import AlertCollector

@@ -6,7 +6,7 @@ import msgspec
 import structlog
 
 from acme_manager.common.storage import keys
-from acme_manager.domain.notifications.schedule import NotificationState
+from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey

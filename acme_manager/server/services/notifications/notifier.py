@@ -21,12 +21,8 @@ from acme_manager.domain.access.patterns import NamePatternMatcher, escape_glob_
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import (
-    RESOLVED_ID_SUFFIX,
-    Notification,
-    NotificationSendResult,
-    build_test_notification,
-)
+from acme_manager.domain.notifications.delivery import NotificationSendResult
+from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification, build_test_notification
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.credentials import DnsCredentialsReader
 from acme_manager.server.notifiers.send import (

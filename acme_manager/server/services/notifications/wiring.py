@@ -7,7 +7,7 @@ import trio
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.clock_skew import ClockJumpDetector
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.alerts.wiring import AlertServices
 from acme_manager.server.services.audit.log import AuditLog

@@ -8,20 +8,18 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import (
-    DIGEST_KEY,
+from acme_manager.domain.notifications.delivery import (
     NotificationSendResult,
-    NotificationState,
     apply_send_result,
-    build_digest_notification,
-    filter_state_by_alert,
     is_retry_delayed,
     iter_targets_in_backoff,
-    list_due_notifications,
     mark_notifications_attempted,
     prune_lagging_targets,
-    track_active_alerts,
 )
+from acme_manager.domain.notifications.digest import build_digest_notification
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import DIGEST_KEY, NotificationState, filter_state_by_alert
+from acme_manager.domain.notifications.tracking import track_active_alerts
 
 MINUTE = 60.0
 DAY = 86400.0

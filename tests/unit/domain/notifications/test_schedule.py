@@ -10,22 +10,21 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.notifications.schedule import (
-    FailedSendAttempts,
-    Notification,
-    NotificationState,
-    TrackedAlert,
+from acme_manager.domain.notifications.delivery import mark_notification_delivered, mark_notifications_attempted
+from acme_manager.domain.notifications.digest import (
     build_digest_notification,
-    build_test_notification,
-    downgrade_state_to_format_11,
     find_due_digest_month,
     initialize_digest_month,
-    list_due_notifications,
-    mark_notification_delivered,
-    mark_notifications_attempted,
-    merge_states_from_other_nodes,
-    track_active_alerts,
 )
+from acme_manager.domain.notifications.messages import Notification, build_test_notification
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import (
+    FailedSendAttempts,
+    NotificationState,
+    TrackedAlert,
+    downgrade_state_to_format_11,
+)
+from acme_manager.domain.notifications.tracking import merge_states_from_other_nodes, track_active_alerts
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC).timestamp()
 MINUTE = 60.0

@@ -10,7 +10,7 @@ import pytest
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.downloads import MAX_PLACES_PER_CERTIFICATE
-from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX
+from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX
 from acme_manager.server.services.activity.fetches import USAGE
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.socket_server import serving

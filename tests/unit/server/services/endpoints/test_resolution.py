@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.endpoints.state import FAILURES_BEFORE_ALERT
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from tests.unit.server.services.endpoints.monitoring import SHOP, issue_chain, open_monitor
 from tests.unit.server.services.notifications.harness import make_dispatcher
 

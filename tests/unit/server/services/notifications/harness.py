@@ -11,7 +11,7 @@ import attrs
 
 from acme_manager.common.config.model import CommonConfig, NotificationReceiver
 from acme_manager.common.errors import NoQuorum
-from acme_manager.domain.notifications.schedule import Notification
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
 from tests.fakes.single_node import SingleNode
 from tests.support.servers.mailbox import SECRET, Mailbox, mailbox

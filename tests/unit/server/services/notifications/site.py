@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig, NotificationReceiver
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.notifications.schedule import Notification, NotificationSendResult
+from acme_manager.domain.notifications.delivery import NotificationSendResult
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.server.services.notifications.notifier import Notifier

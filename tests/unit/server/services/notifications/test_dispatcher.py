@@ -18,7 +18,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.notifications.schedule import RESOLVED_ID_SUFFIX, Notification
+from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.server.notifiers.send import NotificationDeliveryReport, NotificationFailed, RecipientDeliveryFailure
 from acme_manager.server.services.notifications import notifier
 from acme_manager.server.services.notifications.dispatcher import format_monthly_digest_lines

@@ -12,7 +12,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
-from acme_manager.domain.notifications.schedule import NotificationState, TrackedAlert
+from acme_manager.domain.notifications.state import NotificationState, TrackedAlert
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.notifications.history import SENT_NOTIFICATIONS

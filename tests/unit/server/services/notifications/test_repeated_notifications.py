@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.notifications.schedule import Notification, NotificationSendResult
+from acme_manager.domain.notifications.delivery import NotificationSendResult
+from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.alerts.rule import Rule
 from acme_manager.server.services.alerts.rules import registry

@@ -13,7 +13,7 @@ import pytest
 
 from acme_manager.domain.alerts.silence import Silence
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.notifications.schedule import NotificationState
+from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.server.services.notifications.history import SENT_NOTIFICATIONS
 from tests.unit.server.services.notifications.incident import (
     start_incident,

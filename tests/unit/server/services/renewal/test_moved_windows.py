@@ -13,12 +13,10 @@ from msgspec.structs import replace
 from acme_manager.common.ports.issuance import RenewalInfo
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.keys import encode_der_integer
-from acme_manager.domain.notifications.schedule import (
-    Notification,
-    NotificationState,
-    list_due_notifications,
-    track_active_alerts,
-)
+from acme_manager.domain.notifications.messages import Notification
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import NotificationState
+from acme_manager.domain.notifications.tracking import track_active_alerts
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher

@@ -1,4 +1,4 @@
-from acme_manager.domain.notifications.schedule import NotificationState
+from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.server.services.notifications.history import SENT_NOTIFICATIONS
 from tests.unit.server.services.collections.harness import Sample
 

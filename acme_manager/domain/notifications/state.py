@@ -1,0 +1,116 @@
+"""The record of the notifications that one receiver has been sent, and its forms for earlier storage formats.
+
+The leader writes the state to storage before it sends a notification, and again after delivery. The next leader
+therefore repeats any notification that may have been lost. The repetition has the same ID, because IDs are derived from
+the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.level import WARNING_RANK, Level
+
+DIGEST_KEY = "digest"  # represents the monthly digest among the alert keys
+
+
+class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The notification history of one alert at one receiver. Times are in Unix seconds; 0 means not yet."""
+
+    id: str  # of the alert's notification
+    title: str
+    since: float  # when the alert started, as far as known
+    ends: float = 0.0  # when the alert ends automatically, which causes no notification but closes an incident
+    gone: float = 0.0  # since when the alert has been inactive
+    tried: float = 0.0  # when the notification was first sent; it may have been lost
+    delivered: float = msgspec.field(default=0.0, name="told")  # when the notification was delivered
+    over: float = 0.0  # when the receiver was notified of the resolution
+    returns: int = 0  # how often the alert has recurred since the notification was sent
+    within: str = ""  # the ID of the merged notification that included the alert, if any
+    worse: float = 0.0  # the time of the last escalation that the receiver was notified of
+    parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
+    additions: int = 0  # how often new parts, a worse level or a reminder have caused another notification
+    rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
+    cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
+    outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
+    has_all_sites: bool = False  # `outages` comes from an agent's facts; sentences name only some failing sites
+    reminder_for: float = 0.0  # if the latest notification is a reminder: the time of the predicted outage
+
+    @property
+    def level(self) -> Level:
+        """The worst level that the receiver was notified of; for an unsent alert, the present level."""
+        return Level(self.rank or WARNING_RANK, int(self.worse))
+
+    @property
+    def incident_id(self) -> str:
+        """The ID of the incident that the alert's notification opens, if the receiver tracks incidents."""
+        return self.within or self.id
+
+    @property
+    def has_ended_as_planned(self) -> bool:
+        """Whether the alert has lasted until its automatic end, so that nothing suggests a fix."""
+        return 0 < self.ends <= self.gone
+
+
+class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The failed attempts to send a notification. `unsure` counts attempts that may have delivered it nevertheless."""
+
+    number: int = 0
+    unsure: int = 0
+    again: float = 0.0  # when the next attempt is due, in Unix seconds
+
+
+class NotificationState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The notifications that one receiver has been sent.
+
+    `problems` and `attempts` are indexed by alert key. `digest` is the month of the last digest, such as `2026-12`. An
+    address can have several targets: `apart` has a state for each target that missed notifications which the other
+    targets received. `address` identifies the receiver's address.
+    """
+
+    problems: Mapping[str, TrackedAlert] = {}
+    digest: str = ""
+    attempts: Mapping[str, FailedSendAttempts] = {}
+    apart: Mapping[str, NotificationState] = {}
+    address: str = ""  # empty if unknown
+    reminders_since: float = 0.0  # reminders that were due earlier, such as before an upgrade, are not sent
+
+    def for_address(self, address: str) -> NotificationState:
+        """Return the state for an address. If the address has changed, no alert counts as notified."""
+        return replace(
+            self if self.address in {"", address} else NotificationState(digest=self.digest), address=address
+        )
+
+
+def filter_state_by_alert(state: NotificationState, alert_key: str) -> NotificationState:
+    """Return the part of a state that concerns one alert."""
+    return NotificationState(
+        problems={tracked_key: tracked for tracked_key, tracked in state.problems.items() if tracked_key == alert_key},
+        attempts={
+            tracked_key: failures for tracked_key, failures in state.attempts.items() if tracked_key == alert_key
+        },
+        apart={target: filter_state_by_alert(target_state, alert_key) for target, target_state in state.apart.items()},
+    )
+
+
+def downgrade_state_to_format_31(state: NotificationState) -> NotificationState:
+    """Return the state without the fields that storage format 31 lacks."""
+    problems = {key: replace(tracked, reminder_for=0.0) for key, tracked in state.problems.items()}
+    apart = {target: downgrade_state_to_format_31(target_state) for target, target_state in state.apart.items()}
+    return replace(state, problems=problems, apart=apart, reminders_since=0.0)
+
+
+def downgrade_state_to_format_28(state: NotificationState) -> NotificationState:
+    """Return the state without the fields that storage format 28 lacks."""
+    problems = {key: replace(tracked, rank=None, cause="", outages=()) for key, tracked in state.problems.items()}
+    apart = {target: downgrade_state_to_format_28(target_state) for target, target_state in state.apart.items()}
+    return downgrade_state_to_format_31(replace(state, problems=problems, apart=apart))
+
+
+def downgrade_state_to_format_11(state: NotificationState) -> NotificationState:
+    """Return the state without the fields that storage format 11 lacks (domain/cluster/formats.py)."""
+    problems = {key: replace(tracked, within="", parts="", additions=0) for key, tracked in state.problems.items()}
+    return downgrade_state_to_format_28(replace(state, problems=problems, attempts={}, apart={}, address=""))
