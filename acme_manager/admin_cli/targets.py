@@ -57,7 +57,7 @@ def print_target_notes(target: JsonObject) -> None:
     if target["questions"]:
         print_note("The command asks for the values that it needs. To set a value in advance, append its flag:")
     for question in target["questions"]:
-        flag = f"-{question['flag']}={'FILE' if question['secret'] else 'VALUE'}"
+        flag = f"--{question['flag']}={'FILE' if question['secret'] else 'VALUE'}"
         print_note(f"  {flag:<26} {question['prompt']}")
 
 

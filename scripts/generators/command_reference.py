@@ -84,7 +84,7 @@ def _format_link(invocation: ParsedCommandLine) -> str:
 
 
 def _format_flag_names(names: Iterable[str]) -> str:
-    return ", ".join(f"`-{name}`" for name in names)
+    return ", ".join(f"`--{name}`" for name in names)
 
 
 def _render_program_flags(invocation: ParsedCommandLine, common_flags: Sequence[str]) -> Iterator[str]:
@@ -95,7 +95,7 @@ def _render_program_flags(invocation: ParsedCommandLine, common_flags: Sequence[
     names = [flag.name for flag in program.declared_flags if flag.name in used]
     if names:
         label = "Flags of all these commands" if command.commands else "Flags"
-        further = "".join(f", `-{name}`" for name in names if name not in common_flags)
+        further = "".join(f", `--{name}`" for name in names if name not in common_flags)
         yield _wrap_paragraph(f"{label}: the [common flags](#flags-of-{program.title}){further}.")
 
 
@@ -143,7 +143,7 @@ def _render_flag_table(flags: Iterable[Flag]) -> str:
 def _build_flag_row(flag: Flag) -> tuple[str, ...]:
     default = format_flag_value(flag.kind, flag.default)
     shown_default = "" if default in {"", "false"} else f"`{default}`"
-    return (f"`-{flag.name}`", flag.kind.value, shown_default, escape_cell(flag.help))
+    return (f"`--{flag.name}`", flag.kind.value, shown_default, escape_cell(flag.help))
 
 
 def _wrap_paragraph(text: str) -> str:

@@ -144,7 +144,7 @@ def render_man_page(program: Program) -> str:
 
 def _format_flag_heading(flag: Flag) -> str:
     value = "" if flag.kind is FlagType.BOOL else rf" \fI{get_value_placeholder(flag)}\fR"
-    return rf"\fB{escape_roff(f'-{flag.name}')}\fR{value}"
+    return rf"\fB{escape_roff(f'--{flag.name}')}\fR{value}"
 
 
 def _format_flag_description(flag: Flag) -> list[str]:
@@ -155,8 +155,8 @@ def _format_flag_description(flag: Flag) -> list[str]:
 def render_bash_completion(program: Program) -> str:
     """Return the completion for bash."""
     function = f"_{program.name.replace('-', '_')}"
-    words = " ".join([*program.commands, *(f"-{flag.name}" for flag in program.sorted_flags())])
-    takes_a_path = " | ".join(f"-{flag.name}" for flag in program.sorted_flags() if _takes_a_path(flag))
+    words = " ".join([*program.commands, *(f"--{flag.name}" for flag in program.sorted_flags())])
+    takes_a_path = " | ".join(f"--{flag.name}" for flag in program.sorted_flags() if _takes_a_path(flag))
     return f"""\
 {function}() {{
     local word=${{COMP_WORDS[COMP_CWORD]}} before=${{COMP_WORDS[COMP_CWORD - 1]}}
@@ -181,7 +181,7 @@ def render_fish_completion(program: Program) -> str:
         for name, text in program.commands.items()
     ]
     flags = [
-        f"complete -c {program.name} -o {flag.name}{_format_fish_value_option(flag)} -d {_quote_for_fish(flag.help)}"
+        f"complete -c {program.name} -l {flag.name}{_format_fish_value_option(flag)} -d {_quote_for_fish(flag.help)}"
         for flag in program.sorted_flags()
     ]
     return "\n".join([*commands, *flags, ""])
@@ -205,7 +205,7 @@ def render_zsh_completion(program: Program) -> str:
             f"#compdef {program.name}",
             "_arguments \\",
             *(
-                f"    '-{flag.name}[{_escape_for_zsh(flag.help)}]{_format_zsh_value_spec(flag)}' \\"
+                f"    '--{flag.name}[{_escape_for_zsh(flag.help)}]{_format_zsh_value_spec(flag)}' \\"
                 for flag in program.sorted_flags()
             ),
             f"    '1::command:(({commands}))' \\",

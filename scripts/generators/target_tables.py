@@ -15,7 +15,7 @@ from scripts.support.markdown_pages import Rows, Table
 def _build_command_rows(group: TargetGroup, _present: Rows) -> Rows:
     rows = []
     for target in list_offered_targets(group):
-        flags = ", ".join(f"`-{question.flag}`" for question in target.questions if question.asked)
+        flags = ", ".join(f"`--{question.flag}`" for question in target.questions if question.asked)
         rows.append([f"`{target.id}`", target.name, target.tested, flags])
     return [["Target", "Used by", "Tested", "Flags"], *rows]
 

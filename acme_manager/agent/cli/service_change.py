@@ -156,7 +156,7 @@ def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) 
     for flag, value in flags.answers.items():
         if value and flag not in own_flags:
             exit_with_usage_error(
-                f"acme-manager-client service change: -{flag} does not apply to {name}: use -{', -'.join(own_flags)}"
+                f"acme-manager-client service change: --{flag} does not apply to {name}: use --{', --'.join(own_flags)}"
             )
 
 

@@ -54,7 +54,7 @@ def _parse_flags(flags_class: type[FlagsT], invocation: ParsedCommandLine) -> Fl
     _, words = split_arguments_and_flags(flags_class, invocation.words)
     for name, value in parse_flags(invocation.declared_flags, words).items():
         if value == "":
-            exit_with_usage_error(f"{invocation.title}: -{name} is empty: give a value, or 'none' to clear an answer")
+            exit_with_usage_error(f"{invocation.title}: --{name} is empty: give a value, or 'none' to clear an answer")
     return parse_flags_or_exit(flags_class, invocation.title, words)
 
 

@@ -113,8 +113,8 @@ def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
     for name, value in values.items():
         if value:
             exit_with_usage_error(
-                f"acme-manager-client setup: -{name} does not apply to a migration, which finds the services itself: "
-                f"remove -{name}. To change a service afterwards, use `{SERVICE_COMMAND} change`"
+                f"acme-manager-client setup: --{name} does not apply to a migration, which finds the services itself: "
+                f"remove --{name}. To change a service afterwards, use `{SERVICE_COMMAND} change`"
             )
 
 
@@ -145,8 +145,8 @@ def _reject_flags_of_other_targets(flags: SetupFlags, target: Target) -> None:
     for name, value in {**flags.answers, **web_server_values}.items():
         if value and name not in own_flags:
             exit_with_usage_error(
-                f"acme-manager-client setup: -{name} does not apply to -target={target.id}, whose flags are "
-                f"{', '.join(f'-{flag}' for flag in own_flags)}: remove -{name}, or choose another -target"
+                f"acme-manager-client setup: --{name} does not apply to -target={target.id}, whose flags are "
+                f"{', '.join(f'--{flag}' for flag in own_flags)}: remove --{name}, or choose another -target"
             )
 
 

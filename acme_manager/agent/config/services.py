@@ -10,7 +10,7 @@ import attrs
 
 from acme_manager.agent.config.model import AgentConfig, CertificateExport, ConfiguredCertificate
 
-_HOOK_WITH_SERVICE_NAME = re.compile(r"(?:.+ setup -reload=|systemctl [a-z-]*(?:reload|restart) )([\w.@-]+)")
+_HOOK_WITH_SERVICE_NAME = re.compile(r"(?:.+ setup --?reload=|systemctl [a-z-]*(?:reload|restart) )([\w.@-]+)")
 _GENERIC_FOLDER_NAMES = frozenset({"cert", "certificates", "certs", "conf", "config", "pki", "private", "ssl", "tls"})
 ServiceSettings = CertificateExport | ConfiguredCertificate
 

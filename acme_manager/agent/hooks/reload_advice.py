@@ -10,7 +10,7 @@ from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 
 _LOG_ADVICE = "see the agent's log for the command's output"
 # The two forms of the reload command that `setup` writes.
-_SETUP_RELOAD_COMMAND = re.compile(r"(?:.+ setup -reload=|systemctl reload )(\w+)")
+_SETUP_RELOAD_COMMAND = re.compile(r"(?:.+ setup --?reload=|systemctl reload )(\w+)")
 
 
 def describe_failed_reload(command_line: str, error: str) -> str:

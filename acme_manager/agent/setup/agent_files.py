@@ -184,7 +184,7 @@ class AgentInstallation:
     def _update_service_flags(self, values: Mapping[str, str | bool]) -> None:
         """Set some of the service's flags, and keep the others. An empty value removes a flag."""
         words = [word for name, flag_words in self._read_service_flags() if name not in values for word in flag_words]
-        words += [f"-{name}" if value is True else f"-{name}={value}" for name, value in values.items() if value]
+        words += [f"--{name}" if value is True else f"--{name}={value}" for name, value in values.items() if value]
         self._update_service_variables({FLAGS_VARIABLE: shlex.join(words)})
 
     def _update_service_variables(self, variables: Mapping[str, str]) -> None:

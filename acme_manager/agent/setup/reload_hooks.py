@@ -28,7 +28,7 @@ def find_reloaded_web_server(hook: str) -> WebServerDriver | None:
     """Return the web server for which an install command writes this hook; None for any other hook."""
     for name, server in WEB_SERVERS.items():
         systemd_hooks = {f"systemctl reload {unit}" for unit in server.process_names}
-        if hook in systemd_hooks or re.fullmatch(rf"/\S+ setup -reload={name}", hook):
+        if hook in systemd_hooks or re.fullmatch(rf"/\S+ setup --?reload={name}", hook):
             return server
     return None
 

@@ -149,7 +149,7 @@ def _reject_unknown_command(invocation: ParsedCommandLine) -> None:
 def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
     """Return the command, subcommand or flag that is most similar to a word, or an empty string."""
     commands = invocation.path[-1].commands
-    choices = {flag.name: f"-{flag.name}" for flag in invocation.declared_flags}
+    choices = {flag.name: f"--{flag.name}" for flag in invocation.declared_flags}
     choices |= {
         subcommand.name: f"{command.name} {subcommand.name}" for command in commands for subcommand in command.commands
     }
@@ -166,7 +166,7 @@ def _reject_invalid_flags(invocation: ParsedCommandLine, words: Sequence[str]) -
 
 def _report_overridden_flag(invocation: ParsedCommandLine, name: str) -> None:
     """Raise UsageError for a safeguard, and warn about any other flag. The values may be secret, and are not shown."""
-    problem = f"-{name} was given twice with different values"
+    problem = f"--{name} was given twice with different values"
     if name == "dry-run" or (invocation.command and name in _SAFEGUARD_FLAGS):
         raise UsageError(f"{problem}: give one value")
     print(f"{invocation.title}: warning: {problem}: only the last value applies", file=sys.stderr)
@@ -209,7 +209,7 @@ def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
         sections.append(_format_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
     if listed_flags:
         sections.append(
-            "Flags (-name or --name, before or after the command):\n" + format_flags_help(listed_flags).rstrip()
+            "Flags (before or after the command):\n" + format_flags_help(listed_flags).rstrip()
         )
     examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
     sections.append("\n".join(("Examples:", *examples)))

@@ -1,7 +1,7 @@
 """Parses command lines in the syntax of Go's `flag` package into a class that declares the flags.
 
 `-name` and `--name` are the same. A value follows after `=` or as the next word; for booleans, only after `=`. Unlike
-in Go, a word that belongs to no flag is an error: in Go, `-cleanup true` silently drops all later flags.
+in Go, a word that belongs to no flag is an error: in Go, `--cleanup true` silently drops all later flags.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def split_arguments_and_flags(flags_class: type[T], words: Sequence[str]) -> tup
 def find_argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither flags nor their values. All words after `--` count.
 
-    The `true` in `-cleanup true` is left with its flag, so that `parse_flags` rejects it.
+    The `true` in `--cleanup true` is left with its flag, so that `parse_flags` rejects it.
     """
     kinds = {flag.name: flag.kind for flag in flags}
     positions: list[int] = []
@@ -101,12 +101,12 @@ def parse_flags(
             raise _build_unexpected_argument_error(words[0] if word == "--" else word, last_flag)
         name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
-            raise UsageError(f"bad flag syntax: {word}; write -name or -name=value")
+            raise UsageError(f"bad flag syntax: {word}; write --name or --name=value")
         flag = _look_up_flag(flags_by_name, name)
         last_flag = flag
         if not equals:  # except for booleans, the next word is the value, even if it starts with a dash
             if flag.kind is not FlagType.BOOL and not words:
-                raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({get_value_placeholder(flag)})")
+                raise UsageError(f"flag needs an argument: --{name}, write --{name}=… ({get_value_placeholder(flag)})")
             value = "true" if flag.kind is FlagType.BOOL else words.pop(0)
         parsed = _parse_and_accumulate_value(flag, value, values.get(name))
         if on_override and flag.kind is not FlagType.STRINGS and values.get(name, parsed) != parsed:
@@ -119,8 +119,8 @@ def _look_up_flag(flags_by_name: dict[str, Flag], name: str) -> Flag:
     if name in flags_by_name:
         return flags_by_name[name]
     suggestion = suggest_name(name, flags_by_name)
-    hint = f", did you mean -{suggestion}?" if suggestion else "; -help-all lists all flags"
-    raise UsageError(f"flag provided but not defined: -{name}{hint}")
+    hint = f", did you mean --{suggestion}?" if suggestion else "; --help-all lists all flags"
+    raise UsageError(f"flag provided but not defined: --{name}{hint}")
 
 
 def _parse_and_accumulate_value(flag: Flag, text: str, previous_value: FlagValue | None) -> FlagValue:
@@ -128,7 +128,7 @@ def _parse_and_accumulate_value(flag: Flag, text: str, previous_value: FlagValue
         value = parse_typed_value(flag, text)
     except ValueError as error:
         value_kind = "boolean value" if flag.kind is FlagType.BOOL else "value"
-        raise UsageError(f'invalid {value_kind} "{text}" for flag -{flag.name}: {error}') from None
+        raise UsageError(f'invalid {value_kind} "{text}" for flag --{flag.name}: {error}') from None
     if isinstance(value, tuple) and isinstance(previous_value, tuple):
         return previous_value + value
     return value
@@ -136,8 +136,8 @@ def _parse_and_accumulate_value(flag: Flag, text: str, previous_value: FlagValue
 
 def _build_unexpected_argument_error(word: str, last_flag: Flag | None) -> UsageError:
     if last_flag is not None and last_flag.kind is FlagType.BOOL and word in GO_BOOLEANS:
-        return UsageError(f"unexpected argument '{word}': write -{last_flag.name}={word}")
-    return UsageError(f"unexpected argument '{word}': a flag starts with '-' and takes at most one value")
+        return UsageError(f"unexpected argument '{word}': write --{last_flag.name}={word}")
+    return UsageError(f"unexpected argument '{word}': a flag starts with '--' and takes at most one value")
 
 
 def format_flags_help(flags: Sequence[Flag]) -> str:
@@ -149,7 +149,7 @@ def _format_flag_help_entry(flag: Flag) -> str:
     default = format_flag_value(flag.kind, flag.default)
     default_text = f' (default "{default}")' if default not in {"", "false"} else ""
     value_hint = "" if flag.kind is FlagType.BOOL else f" {get_value_placeholder(flag)}"
-    return f"  -{flag.name}{value_hint}\n\t{flag.help}{default_text}\n"
+    return f"  --{flag.name}{value_hint}\n\t{flag.help}{default_text}\n"
 
 
 def get_value_placeholder(flag: Flag) -> str:

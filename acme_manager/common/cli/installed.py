@@ -68,10 +68,10 @@ class InstalledPackageDefaults:
         variables = self._read_service_variables(environ) if self.defaults_file.exists() else {}
         for name, value in variables.items():
             environ.setdefault(name, value)
-        file_flags = [f"-{name}={file}" for name, file in self.files.items() if name not in flag_values]
+        file_flags = [f"--{name}={file}" for name, file in self.files.items() if name not in flag_values]
         words = [*split(variables.get(FLAGS_VARIABLE, "")), *file_flags, *arguments]
         set_flags = _extract_flag_values(words)
-        return [*(f"-{name}={value}" for name, value in self.unit_flags.items() if name not in set_flags), *words]
+        return [*(f"--{name}={value}" for name, value in self.unit_flags.items() if name not in set_flags), *words]
 
     def _read_service_variables(self, environ: Mapping[str, str]) -> Mapping[str, str]:
         """Return the service's variables. A command that systemd started with them may be unable to read their file."""

@@ -114,9 +114,9 @@ def read_yaml_document(path: Path, flag: str) -> YamlDocument:
     try:
         return _parse_yaml(convert_utf16_to_utf8(path.read_bytes()))
     except OSError as error:
-        init_command = f"acme-manager-server init -{flag}={quote(str(path))}"
+        init_command = f"acme-manager-server init --{flag}={quote(str(path))}"
         init_hint = "" if flag.startswith("client") else f", or create the file with `{init_command}`"
-        remedy = "" if isinstance(error, PermissionError) else f"; set the path with -{flag}{init_hint}"
+        remedy = "" if isinstance(error, PermissionError) else f"; set the path with --{flag}{init_hint}"
         reason = f"{describe_read_error(error)}{remedy}"
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1

@@ -117,9 +117,9 @@ def list_ineffective_flags(given: Mapping[str, FlagValue]) -> list[str]:
     """
     if given["tls-enabled"]:
         message = "isn't supported: remove this flag, and set common.ring_keys to encrypt gossip between nodes"
-        raise make_flag_error(f"-{MEMBERLIST_FLAG_PREFIX}tls-enabled", message)
+        raise make_flag_error(f"--{MEMBERLIST_FLAG_PREFIX}tls-enabled", message)
     return [
-        f"-{declared.name}"
+        f"--{declared.name}"
         for declared in MEMBERLIST_FLAGS
         if declared.help.endswith(_NO_EFFECT)
         and given[declared.name.removeprefix(MEMBERLIST_FLAG_PREFIX)] != declared.default

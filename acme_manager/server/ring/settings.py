@@ -169,7 +169,7 @@ def resolve_ring_address(flags: Flags) -> RingAddress:
     bind_addresses = cast("Sequence[str]", memberlist_flags["bind-addr"])
     if len(bind_addresses) > 1:
         raise make_flag_error(
-            f"-{MEMBERLIST_FLAG_PREFIX}bind-addr", "specify only one address; 0.0.0.0 listens on all IPv4 addresses"
+            f"--{MEMBERLIST_FLAG_PREFIX}bind-addr", "specify only one address; 0.0.0.0 listens on all IPv4 addresses"
         )
     advertise_address = str(memberlist_flags["advertise-addr"]) or flags.ring_instance_addr
     listen_address = bind_addresses[0] if bind_addresses else flags.ring_instance_addr
@@ -182,7 +182,7 @@ def resolve_ring_address(flags: Flags) -> RingAddress:
         except ValueError:
             name = "ring.instance-addr" if text == flags.ring_instance_addr else flag
             raise make_flag_error(
-                f"-{name}", f"'{text}' is not an IP address; host names are not resolved here"
+                f"--{name}", f"'{text}' is not an IP address; host names are not resolved here"
             ) from None
     interfaces = split_comma_list(flags.ring_instance_interface_names)
     detected_address = "" if listen_address and advertise_address else detect_local_address(interfaces, listen_address)

@@ -78,7 +78,7 @@ async def open_network(folder: Path) -> AsyncIterator[Network]:
 
 
 async def install(host: WebHost, line: str, flags: Mapping[str, str], exit_code: int = 0) -> str:
-    answers = [f"-{name}={value}" for name, value in flags.items() if value and name != "target"]
+    answers = [f"--{name}={value}" for name, value in flags.items() if value and name != "target"]
     result = await host.enter(line, "-yes", *answers)
     assert result.returncode == exit_code, result.stdout
     assert not any(text in result.stdout for text in (PASSWORD, WRONG_PASSWORD, "Traceback")), result.stdout

@@ -109,7 +109,7 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
             "variables": "-",
         }
         output = await run(
-            first, "init", *(f"-{name}={value}" for name, value in answers.items()), typed=dotenv(secrets)
+            first, "init", *(f"--{name}={value}" for name, value in answers.items()), typed=dotenv(secrets)
         )
         assert "all queried servers show the record" in output
         assert find_output_line(r"sha256//\S{44}", output)

@@ -87,7 +87,7 @@ class TargetDialogue:
         """
         if default is None:
             default = self._find_default(question)
-        flag = f"-{question.flag}"
+        flag = f"--{question.flag}"
         validate = partial(_validate_answer, question, parse, self.current.get(question.name))
         has_default = bool(default) or question.optional or question.name in self.current
         given = self.flag_values.get(question.flag) or self._find_earlier_value(question, default)

@@ -92,7 +92,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, targe
     creator = describe_creator(viewer)
     code, expires = await current_services().hosts.enrollment.create_enrollment_code(certificate, creator)
     # The default needs no flag, so its command also works with the agents of earlier releases.
-    flags = [] if target.id == DEFAULT_TARGET_ID else [f"-{TARGET_FLAG}={target.id}"]
+    flags = [] if target.id == DEFAULT_TARGET_ID else [f"--{TARGET_FLAG}={target.id}"]
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
 
 
@@ -115,7 +115,7 @@ async def create_trust_enrollment(viewer: Viewer, owner: str, issuer: str, targe
         raise InvalidRequest(f"the target '{target.id}' needs the issuer of a private CA: {advice}", "issuer")
     request.audit_detail = f"roots and CRLs of {issuer}"
     code, expires = await current_services().hosts.enrollment.create_trust_code(owner, issuer, describe_creator(viewer))
-    command = build_install_command(code, [f"-{TARGET_FLAG}={target.id}"])
+    command = build_install_command(code, [f"--{TARGET_FLAG}={target.id}"])
     return Enrollment(certificate=None, code=code, command=command, expires=expires)
 
 

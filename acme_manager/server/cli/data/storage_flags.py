@@ -97,5 +97,5 @@ def reject_flags_without_effect(invocation: ParsedCommandLine) -> None:
         if name not in own_flags and name not in _SERVER_SETTINGS and not name.startswith(_SERVER_SETTING_PREFIXES):
             preview = ". To preview the command, use -dry-run" if "dry-run" in own_flags else ""
             exit_with_usage_error(
-                f"{invocation.title}: -{name} does not apply to this command: remove the flag{preview}"
+                f"{invocation.title}: --{name} does not apply to this command: remove the flag{preview}"
             )

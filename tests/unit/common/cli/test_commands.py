@@ -48,7 +48,7 @@ def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
         assert run_until_exit(program, ["help", *names], capsys) == (0, text, "")
         assert run_until_exit(program, ["--h", *names], capsys) == (0, text, "")
         for name in command.shown_flags:
-            assert re.search(rf"^  -{name}\s", text, re.MULTILINE), name
+            assert re.search(rf"^  --{name}\s", text, re.MULTILINE), name
         for subcommand in command.commands:
             assert f"\n  {subcommand.name} " in text  # the install script looks for `setup` in this way
         assert command.examples

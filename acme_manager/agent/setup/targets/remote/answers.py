@@ -28,7 +28,7 @@ def read_extra_variables(dialogue: TargetDialogue) -> Mapping[str, str]:
     file = dialogue.ask(VARIABLES, _parse_local_file)
     if not file:
         return {}
-    return parse_flag_value(f"-{VARIABLES.flag}", lambda path: read_dotenv(Path(path), literal=True), file)
+    return parse_flag_value(f"--{VARIABLES.flag}", lambda path: read_dotenv(Path(path), literal=True), file)
 
 
 def ask_for_variables(dialogue: TargetDialogue, names: Collection[str]) -> Mapping[str, str]:

@@ -74,7 +74,7 @@ def _confirm_fingerprint(
     """Raise Conflict unless the flag or the user confirms this fingerprint. `-yes` confirms no fingerprint."""
     if is_expected:
         return
-    flag = f"-{FINGERPRINT.flag}"
+    flag = f"--{FINGERPRINT.flag}"
     notice = f"{description} with this fingerprint:\n    {fingerprint}\n{advice}"
     if dialogue.answers[FINGERPRINT.name]:
         raise Conflict(f"{notice}\nThe login was not sent, because {flag} has another value.")

@@ -202,7 +202,7 @@ def _authenticate_system(
         return attrs.evolve(draft, destination=attrs.evolve(draft.destination, env={**env, _PIN_VARIABLE: served_pin}))
     if fingerprint:
         message = f"has no effect with an http:// URL, {KNOWN_HOSTS_VARIABLE} or {_PIN_VARIABLE}: remove the flag"
-        raise make_flag_error(f"-{FINGERPRINT.flag}", message)
+        raise make_flag_error(f"--{FINGERPRINT.flag}", message)
     return draft
 
 

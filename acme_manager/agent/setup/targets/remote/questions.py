@@ -54,7 +54,7 @@ def ask_for_destination(request: TargetRequest, config: AgentConfig) -> Destinat
     variables = ask_for_variables(dialogue, changed)
     for name in extra_variables.keys() & variables.keys():
         if extra_variables[name] != variables[name]:
-            raise make_flag_error(f"-{VARIABLES.flag}", f"sets {name}, which the setup sets itself: remove that line")
+            raise make_flag_error(f"--{VARIABLES.flag}", f"sets {name}, which the setup sets itself: remove that line")
     base = existing or new
     kept_variables = {name: value for name, value in base.env.items() if name not in changed}
     check = dialogue.answers[CHECK.name]
@@ -106,7 +106,7 @@ def _choose_name(request: TargetRequest, config: AgentConfig, existing: Destinat
     answers = request.dialogue.answers
     if existing and answers[NAME.name] != existing.name:
         message = f"can't rename {existing.name}, because the server knows the destination by its name: remove the flag"
-        raise make_flag_error(f"-{NAME.flag}", message)
+        raise make_flag_error(f"--{NAME.flag}", message)
     suggestion = f"{request.target.id}-{answers.get('address', request.enrollment.names[0])}"
     return answers[NAME.name] or choose_destination_name(config, suggestion)
 

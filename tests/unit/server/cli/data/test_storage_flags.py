@@ -30,9 +30,9 @@ def test_flags_of_other_commands_and_modes_are_refused(name, capsys):
     for flag in foreign_flags.difference(COMMANDS[name].shown_flags):
         value = "1h" if flag in {"backup.interval", "backup.keep-for"} else "1"
         with pytest.raises(SystemExit, match="2"):
-            server.main(build_words(name, f"-{flag}={value}"))
+            server.main(build_words(name, f"--{flag}={value}"))
         message = capsys.readouterr().err
-        assert f"-{flag} does not apply" in message or f"not defined: -{flag}" in message
+        assert f"--{flag} does not apply" in message or f"not defined: --{flag}" in message
 
 
 @pytest.mark.parametrize("name", COMMANDS)
