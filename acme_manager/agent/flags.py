@@ -12,7 +12,7 @@ from acme_manager.common.util.files import read_single_value_file
 
 DEFAULT_URL = "http://localhost:8989/api/v1"
 UNLIMITED = "unlimited"
-PASSWORD_HINT = "To read protected files as they are, save the password in a file and add -password-file=FILE."  # noqa: S105
+PASSWORD_HINT = "To read protected files as they are, save the password in a file and add --password-file=FILE."  # noqa: S105
 _MIN_INTERVAL_SECONDS = 0.001  # zero would be a busy loop
 
 
@@ -49,7 +49,7 @@ class AgentFlags:
     manager_token: str = flag(
         "client.manager-token",
         "",
-        "API token. Other users can see it in the process list, so prefer -client.token-file or ACME_MANAGER_TOKEN.",
+        "API token. Other users can see it in the process list, so prefer --client.token-file or ACME_MANAGER_TOKEN.",
     )
     token_file: str = flag(
         "client.token-file", "", "File with the API token for the server. The agent rereads the file before each check."
@@ -94,7 +94,7 @@ class AgentFlags:
     cleanup_interval: float = flag(
         "client.cleanup-interval",
         1800.0,
-        "With -client.cleanup-enabled: how often to remove the files of deleted certificates.",
+        "With --client.cleanup-enabled: how often to remove the files of deleted certificates.",
         low=_MIN_INTERVAL_SECONDS,
     )
     max_deletions: str = flag(
@@ -115,7 +115,7 @@ class AgentFlags:
     password_file: str = flag(
         "password-file",
         "",
-        "File with the password of the PKCS#12 files and encrypted keys that -import and the report command read.",
+        "File with the password of the PKCS#12 files and encrypted keys that --import and the report command read.",
     )
     json: bool = flag("json", False, "Print JSON instead of tables.")
     yes: bool = flag(
@@ -131,17 +131,17 @@ class AgentFlags:
     config_check_lenient: bool = flag(
         "config-check.lenient",
         False,
-        "With -config-check: fail only for errors that stop the agent from starting, and warn about the rest.",
+        "With --config-check: fail only for errors that stop the agent from starting, and warn about the rest.",
         common=False,
     )
     version: bool = flag("version", False, "Print the version, then exit.")
 
     def read_password(self) -> str:
-        """Return the password in -password-file, or an empty string without that flag. Raises ConfigInvalid."""
+        """Return the password in --password-file, or an empty string without that flag. Raises ConfigInvalid."""
         try:
             return read_single_value_file(self.password_file) if self.password_file else ""
         except ValueError as error:
-            raise make_setting_error("-password-file", f"'{self.password_file}' can't be read: {error}") from None
+            raise make_setting_error("--password-file", f"'{self.password_file}' can't be read: {error}") from None
 
     @property
     def secret_files(self) -> tuple[Path, ...]:

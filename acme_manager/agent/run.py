@@ -284,7 +284,7 @@ class AgentRunner:
             _log.warning(CONFIGURATION_WARNING, where=warning.where, err=warning.message)
         for invalid_setting in loaded.strict_warnings:
             _log.error(
-                "invalid setting in the configuration: the agent keeps running, but -config-check rejects the file. "
+                "invalid setting in the configuration: the agent keeps running, but --config-check rejects the file. "
                 "Correct the setting named in the where field",
                 where=invalid_setting.where,
                 err=invalid_setting.message,

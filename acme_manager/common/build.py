@@ -1,4 +1,4 @@
-"""Provides build information for `-version` and metrics, and locates the files of this installation."""
+"""Provides build information for `--version` and metrics, and locates the files of this installation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UNKNOWN = "unknown"  # what a Go program reports if its build was not labelled
 class BuildInfo(NamedTuple):
     """The version, revision and branch of this program, as far as they are known.
 
-    This is a NamedTuple because `-version` needs it, and imports no third-party package.
+    This is a NamedTuple because `--version` needs it, and imports no third-party package.
     """
 
     version: str = __version__
@@ -102,8 +102,8 @@ def format_install_command(optional_part: str) -> str:
     if optional_part == "agent":
         return (
             "install the agent on the host first, from its deb or RPM package or from the server's wheel, which "
-            "contains the agent. `sudo acme-manager-client -version` must work there. To offer the packages from this "
-            "server, set `-server.agent-packages`"
+            "contains the agent. `sudo acme-manager-client --version` must work there. To offer the packages from this "
+            "server, set `--server.agent-packages`"
         )
     lock_file = locate_shipped_config_file(f"{optional_part}.lock")
     pip = Path(sys.prefix, "bin", "pip")
@@ -117,7 +117,7 @@ def locate_agent_package_folder() -> Path:
 
 
 def version_block(program: str) -> str:
-    """Return the lines that `-version` prints."""
+    """Return the lines that `--version` prints."""
     build_info = get_build_info()
     return (
         f"{program}, version {build_info.version} (branch: {build_info.branch}, revision: {build_info.revision})\n"

@@ -221,7 +221,7 @@ class TlsRequired(InputRejected):
         if may_be_agent:
             message += (
                 ". For an agent, change ACME_MANAGER_URL in /etc/default/acme-manager-client. If the host does not "
-                "trust the server's certificate, add -client.tls-pinned-key=… to FLAGS in that file, with the value "
+                "trust the server's certificate, add --client.tls-pinned-key=… to FLAGS in that file, with the value "
                 "of tls_key from the server's log. Then restart the agent"
             )
         super().__init__(message)

@@ -117,8 +117,8 @@ async def open_cluster_membership(
         bound_transport = UdpTcpTransport.bind(*settings.address.bind)
     except OSError as error:
         address = join_host_port(*settings.address.bind)
-        message = f"cluster gossip can't listen on {address} (-ring.instance-port): {error}"
-        raise make_flag_error("-ring.instance-addr", message) from error
+        message = f"cluster gossip can't listen on {address} (--ring.instance-port): {error}"
+        raise make_flag_error("--ring.instance-addr", message) from error
     fences = FenceRecordStore(
         storage,
         keys.FENCE.build_path(prefix),

@@ -16,15 +16,15 @@ x-node: &node
   tmpfs: ["/tmp:exec"] # plugins run there
   logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # by default, the log has no size limit
   # Healthy means that the node counts towards the quorum. After `up --wait`, it is safe to restart the next node.
-  healthcheck: {test: [CMD, acme-manager-server, -health, -health.rollout], interval: 10s, timeout: 10s, start_period: 3m}
+  healthcheck: {test: [CMD, acme-manager-server, --health, --health.rollout], interval: 10s, timeout: 10s, start_period: 3m}
 
 services:
   node1:
     <<: *node
     hostname: node1
     command: &flags
-      - -config-path=/etc/acme-manager/config.yml
-      - -ring.join-members=172.28.79.11:7946,172.28.79.12:7946,172.28.79.13:7946
+      - --config-path=/etc/acme-manager/config.yml
+      - --ring.join-members=172.28.79.11:7946,172.28.79.12:7946,172.28.79.13:7946
     ports: ["127.0.0.1:8989:8989"]
     networks: {ring: {ipv4_address: 172.28.79.11}}
     volumes: ["config:/etc/acme-manager", "node1:/var/lib/acme-manager"]

@@ -1,6 +1,6 @@
 # ACME Manager: an example configuration with every key. Commented-out keys show their default, unless it says "none".
 # For a short, complete configuration, see docs/installation/embedded-storage.md.
-# Check a file with: acme-manager-server -config-check -config-path=FILE
+# Check a file with: acme-manager-server --config-check --config-path=FILE
 # The server applies changes to its file within 30 s, or immediately with: systemctl reload acme-manager
 # The number 0 or an empty string selects the default.
 
@@ -89,7 +89,7 @@ common:
   # key encrypts and all keys decrypt, so that keys can be rotated one node at a time.
   # ring_keys: []
 
-  # Addresses of all cluster nodes, including this node. The flag -ring.join-members takes precedence.
+  # Addresses of all cluster nodes, including this node. The flag --ring.join-members takes precedence.
   # ring_members: ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
   # Receivers of alert notifications (docs/operations/notifications.md). `to` is the receiver's address. Write `to` and
@@ -131,7 +131,7 @@ common:
   # plugins:
   #   - name: my-plugin              # must be unique
   #     path: /usr/bin/my-plugin     # absolute path
-  #     checksum: "…"                # sha256sum /usr/bin/my-plugin; optional only with -allow-unverified-plugins
+  #     checksum: "…"                # sha256sum /usr/bin/my-plugin; optional only with --allow-unverified-plugins
   #     type: dns                    # dns: a provider for dns_challenge; hook: run before each order
   #     timeout: 30                  # seconds
   #     env:                         # the plugin's environment variables. Default: none
@@ -273,7 +273,7 @@ issuer:
 #   longest_wait: 20                         # maximum seconds that a request waits for its certificate
 
 # TLS settings for the API (docs/installation/https.md). Use the same settings on every node.
-# The -server.tls-* flags override the settings in this tls section. Without either, the server uses plain HTTP.
+# The --server.tls-* flags override the settings in this tls section. Without either, the server uses plain HTTP.
 # tls:
 #   secret: "y0mFr5yZ8yyZJgkCqvrvB7VcbFQUqS3mKdTqMWEEYBo="    # openssl rand -base64 32: the server's TLS key is derived from it
 #   names: [acme-manager.example.com]        # the server orders its own certificate for these names. Default: none
@@ -321,7 +321,7 @@ storage:
   #   path: /var/lib/acme-manager/storage             # data directory, on a local disk
   #   secret_file: /etc/acme-manager/storage.secret   # the same on all nodes: openssl rand -base64 32
   #   previous_secret_file: /etc/…/old.secret         # only while you rotate the secret
-  #   members: [10.0.0.1, 10.0.0.2, 10.0.0.3]         # Default: this node, and the nodes in -ring.join-members
+  #   members: [10.0.0.1, 10.0.0.2, 10.0.0.3]         # Default: this node, and the nodes in --ring.join-members
   #   kubernetes:                                     # instead of members: the pods of this pod's StatefulSet
   #     service: acme-manager-ring.default.svc.cluster.local   # the headless Service
   #     service_account_path: /var/run/secrets/kubernetes.io/serviceaccount
@@ -333,6 +333,6 @@ storage:
 # The server's own backups, only with embedded storage: docs/operations/backup.md
 # backup:
 #   daily: true                                 # Default: false; init writes true
-#   folders: [/mnt/nas/acme-manager-backups]    # add with: acme-manager-server backup-schedule -folder=/mnt/nas
+#   folders: [/mnt/nas/acme-manager-backups]    # add with: acme-manager-server backup-schedule --folder=/mnt/nas
 #   recipients: []                              # age or SSH public keys. Default: the storage secret decrypts
 #   admin_downloads: true                       # Default: false; init writes true

@@ -240,13 +240,13 @@ spec:
               - ALL
             readOnlyRootFilesystem: true
           args:
-            - -ring.instance-id=$(POD_NAME)
-            - -config-path=/etc/acme-manager/config.yml
-            - -ring.instance-addr=$(POD_IP)
-            - -ring.join-members=acme-manager-ring.acme-manager.svc.cluster.local:7946
-            - -server.self-signed-names=acme-manager,acme-manager.acme-manager,acme-manager.acme-manager.svc,acme-manager.acme-manager.svc.cluster.local
+            - --ring.instance-id=$(POD_NAME)
+            - --config-path=/etc/acme-manager/config.yml
+            - --ring.instance-addr=$(POD_IP)
+            - --ring.join-members=acme-manager-ring.acme-manager.svc.cluster.local:7946
+            - --server.self-signed-names=acme-manager,acme-manager.acme-manager,acme-manager.acme-manager.svc,acme-manager.acme-manager.svc.cluster.local
             # Requests keep arriving for a moment after Kubernetes has told a pod to stop.
-            - -server.shutdown-delay=5s
+            - --server.shutdown-delay=5s
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}

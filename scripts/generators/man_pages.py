@@ -38,7 +38,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     see_also: str
 
     def sorted_flags(self) -> list[Flag]:
-        """Return the flags in the order of -help-all."""
+        """Return the flags in the order of --help-all."""
         return sorted(list_declared_flags(self.flags), key=lambda flag: flag.name)
 
 
@@ -126,7 +126,7 @@ def render_man_page(program: Program) -> str:
             *(".SH SYNOPSIS", f".B {escape_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
             *(".SH DESCRIPTION", escape_roff(program.description)),
             *(".SH COMMANDS", *format_roff_definitions({**program.commands, **program.subcommands})),
-            *(".SH OPTIONS", "Write -name=value or -name value. For a boolean flag, write -name or -name=false."),
+            *(".SH OPTIONS", "Write --name=value or --name value. For a boolean flag, write --name or --name=false."),
             *(
                 line
                 for flag in program.sorted_flags()

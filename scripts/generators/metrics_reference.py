@@ -103,7 +103,7 @@ def _render_metric_table(families: Sequence[MetricFamily], labels: Mapping[str, 
 
 def _scrape_development_server() -> str:
     program = Path(sys.executable).with_name("acme-manager-server")
-    command = [str(program), "-dev", "-dev.first-certificate=", "-server.listen-address=127.0.0.1:0"]
+    command = [str(program), "--dev", "--dev.first-certificate=", "--server.listen-address=127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         watchdog = threading.Timer(_TIMEOUT_SECONDS, server.terminate)
         watchdog.start()
@@ -116,7 +116,7 @@ def _scrape_development_server() -> str:
             watchdog.cancel()
             server.terminate()
             server.communicate()
-    raise SystemExit("the development server did not start: run 'acme-manager-server -dev' to see why")
+    raise SystemExit("the development server did not start: run 'acme-manager-server --dev' to see why")
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ done
 """
 # Replacements for the CAs that the manual names.
 _CA_REPLACEMENTS = {
-    "-ca=letsencrypt-staging": "-ca=https://localhost:14000/dir -ca-bundle=/srv/ca.pem",
+    "--ca=letsencrypt-staging": "--ca=https://localhost:14000/dir --ca-bundle=/srv/ca.pem",
 }
 # Answers to the prompts of `init`: the contact address, then the defaults.
 INIT_ANSWERS = ("me@example.test", "", "", "", "", "")
@@ -118,12 +118,12 @@ cp "$1" tmp/start.py
 inside="env -i PATH=/usr/bin /usr/sbin/chroot --userspec=12345:0 ."
 $inside /usr/lib/acme-manager-server/bin/python3 -I /tmp/start.py dns
 server="$inside /usr/bin/acme-manager-server"
-config=-config-path=/etc/acme-manager/config.yml
-$server -version
+config=--config-path=/etc/acme-manager/config.yml
+$server --version
 $inside /usr/bin/acme-manager --help >/dev/null
-$server init $config -contact=me@example.test -ca=https://localhost/dir -issuer=test -check=false </dev/null
+$server init $config --contact=me@example.test --ca=https://localhost/dir --issuer=test --check=false </dev/null
 $server $config &
-for _ in $(seq 180); do $server -health && break; sleep 1; done
+for _ in $(seq 180); do $server --health && break; sleep 1; done
 kill $!
 wait $!
 """
@@ -241,9 +241,9 @@ def read_tutorial_commands() -> Sequence[str]:
 
 def check_fresh_installation(system: DebianContainer, program: str, unit: str) -> None:
     """Check that all files are installed, and that nothing runs or fails before there is a configuration."""
-    system.expect(f"{program} -version", f"{program}, version ", "revision: ")
-    system.run(f"{program} -version | grep 'revision: unknown'", fails=True)
-    system.expect(f"{program} -help", "-log.level")
+    system.expect(f"{program} --version", f"{program}, version ", "revision: ")
+    system.run(f"{program} --version | grep 'revision: unknown'", fails=True)
+    system.expect(f"{program} --help", "--log.level")
     system.run(f"test -s /usr/share/man/man1/{program}.1.gz")
     system.expect(
         f"systemctl show --property=UnitFileState,ConditionResult,ActiveState {unit}", "=enabled", "=inactive"
@@ -251,7 +251,7 @@ def check_fresh_installation(system: DebianContainer, program: str, unit: str) -
     system.run('test -z "$(systemctl --failed --no-legend)"')
     system.expect("stat --format='%U:%G %a' /etc/acme-manager", "root:acme-manager 2750")
     system.expect(f"cat /etc/default/{unit}", "FLAGS=")
-    system.run("acme-manager-server -dns.list | grep 'requires '", fails=True)
+    system.run("acme-manager-server --dns.list | grep 'requires '", fails=True)
     system.run(f"systemd-analyze verify {unit}.service acme-manager-backup.timer")
 
 
@@ -275,7 +275,7 @@ def check_initial_setup(system: DebianContainer, init: str) -> str:
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None or "The server is running." not in output:
         raise Failed(f"init does not end with a running server and its API key:\n{output}")
-    system.expect("acme-manager-server -health", "healthy")
+    system.expect("acme-manager-server --health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} line").strip()
     system.run(f"systemd-run --quiet python3 -c {shlex.quote(_HOLD_DPKG_LOCK_SCRIPT)}")
     system.type(line.replace("sudo ", ""), "")  # confirms the prompt to change nginx's files
@@ -317,7 +317,7 @@ def check_upgrade(system: DebianContainer) -> None:
         system,
         "apt-get install -y --reinstall acme-manager-server acme-manager-openbao acme-manager-lego acme-manager-client",
     )
-    system.expect("acme-manager-server -health", "healthy")
+    system.expect("acme-manager-server --health", "healthy")
     system.expect("cat /etc/default/acme-manager", "# mine")
     system.expect("systemctl is-enabled acme-manager-client || true", "disabled")
     system.run("systemctl enable acme-manager-client; systemctl stop acme-manager-client")

@@ -150,7 +150,7 @@ def install() -> None:
     run_playbook()
     _require_deployment("earlier")
     for host in _WEB_HOSTS:
-        readable = [row["certificate"] for row in json.loads(host.run("acme-manager-client list -json"))]
+        readable = [row["certificate"] for row in json.loads(host.run("acme-manager-client list --json"))]
         require(readable == [host.name], f"the token of {host.name} can read {readable}")
 
 
@@ -173,7 +173,7 @@ def upgrade() -> None:
         run_playbook()
         host = _WEB_HOSTS[0]
         old_certificate = _fetch_certificate(host)
-        host.run(f"acme-manager-client renew {host.name} -yes")
+        host.run(f"acme-manager-client renew {host.name} --yes")
         wait_until("nginx serves the renewed certificate", lambda: _fetch_certificate(host) != old_certificate)
     _require_deployment("current")
     for node in _NODES:
@@ -332,7 +332,7 @@ def grow() -> None:
     run("curl", "--fail", "--insecure", "--header", "@-", url, stdin=f"Authorization: Bearer {token}")
     wait_until(
         "the storage tolerates the loss of a node",
-        lambda: json.loads(nodes[0].run("acme-manager-server storage status -json"))["failure_tolerance"] == 1,
+        lambda: json.loads(nodes[0].run("acme-manager-server storage status --json"))["failure_tolerance"] == 1,
     )
 
 

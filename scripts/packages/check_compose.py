@@ -60,7 +60,7 @@ def _run_manual_section(heading: str, engine: str = "docker", **variables: str) 
     require(script, f"{_PAGE} has no tested commands below '{heading}'")
     mount = f"-v {ca.locate_https_certificate()}:/pebble.pem"
     replacements = {
-        "-ca=letsencrypt": f"-ca={ca.DIRECTORY_URL} -ca-bundle=/pebble.pem -issuer={ISSUER}",
+        "--ca=letsencrypt": f"--ca={ca.DIRECTORY_URL} --ca-bundle=/pebble.pem --issuer={ISSUER}",
         '"$IMAGE" init': f'{mount} "$IMAGE" init',
         "node1 init": f"{mount} node1 init",
         "docker ": f"{engine} ",
@@ -83,7 +83,7 @@ def _connect_as_owner(*hosts: str) -> ApiClient:
 
 def _wait_for_three_storage_voters() -> None:
     def has_three_voters() -> bool:
-        status = _run_compose("exec", "-T", "node2", "acme-manager-server", "storage", "status", "-json")
+        status = _run_compose("exec", "-T", "node2", "acme-manager-server", "storage", "status", "--json")
         return json.loads(status)["failure_tolerance"] == 1
 
     wait_until("storage has three healthy voters", has_three_voters)

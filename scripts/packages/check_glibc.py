@@ -25,7 +25,7 @@ for library in site.rglob("*.so"):
         ctypes.CDLL(str(library))
 sys.path.insert(0, str(site))
 from acme_manager.agent.cli.main import main
-exit_code = main(["-client.once"])
+exit_code = main(["--client.once"])
 system_libraries = set(re.findall(r" (/usr/lib/\\w+-linux-gnu/\\S+\\.so\\S*)", Path("/proc/self/maps").read_text()))
 assert not system_libraries, system_libraries
 sys.exit(exit_code)

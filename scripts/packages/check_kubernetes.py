@@ -100,7 +100,7 @@ class Release:
         """Wait until embedded storage is healthy and has exactly this many members, and return the members."""
 
         def list_voters() -> list[dict[str, Any]]:
-            status = json.loads(run(*self.build_server_command(0, "storage", "status", "-json")))
+            status = json.loads(run(*self.build_server_command(0, "storage", "status", "--json")))
             require(len(status["nodes"]) == count and status["failure_tolerance"] == (count - 1) // 2, str(status))
             return status["nodes"]
 
@@ -131,7 +131,7 @@ def install_with_defaults() -> None:
     read_format = (*_KUBECTL, "get", "configmap", f"{MAIN.name}-storage", "--output=jsonpath={.data.format}")
     wait_until("the nodes have recorded the storage format", lambda: run(*read_format))
     run("helm", "test", MAIN.name, f"--namespace={NAMESPACE}", _TIMEOUT_OPTION)
-    run(*MAIN.build_server_command(0, "-config-check"))
+    run(*MAIN.build_server_command(0, "--config-check"))
     run(*_KUBECTL, "exec", f"{MAIN.name}-0", "--", "acme-manager", "--help")
 
 
@@ -170,7 +170,7 @@ def issue_certificate() -> None:
 
 def write_route53_record() -> None:
     """Let the image's Route 53 provider write a TXT record to a mock."""
-    providers = run(*MAIN.build_server_command(0, "-dns.list"))
+    providers = run(*MAIN.build_server_command(0, "--dns.list"))
     require("requires " not in providers, f"the image lacks DNS providers:\n{providers}")
     home = "/usr/lib/acme-manager-server"
     plugin = (f"{home}/bin/python3", "-I", f"{home}/lib/python3/site-packages/acme_manager/_plugins/lego")
@@ -192,7 +192,7 @@ def reject_wrong_values() -> None:
     pods = MAIN.list_pod_ids()
     mistakes = {
         "cert_dayz": {"config": {"common": {"cert_dayz": 90}}},
-        "log.levle": {"extraArgs": ["-log.levle=debug"]},
+        "log.levle": {"extraArgs": ["--log.levle=debug"]},
         "the container logs can't start": {"extraContainers": [_SIDECAR_WITHOUT_IMAGE]},
         '"missing" not found': {"serviceAccount": {"create": False, "name": "missing"}},
         "allow enough time": {"startupProbe": {"periodSeconds": 1, "failureThreshold": 1}},
@@ -357,7 +357,7 @@ def deliver_to_secret() -> None:
     certificate = wait_until("the agent has created the Secret", read_delivered_certificate)
     run("openssl", "x509", "-noout", "-checkhost", "shop.example.com", stdin=certificate)
     agent = (*_AGENT_KUBECTL, "exec", "acme-manager-agent-0", "--", "acme-manager-client")
-    run(*agent, "renew", "shop.example.com", "-yes")
+    run(*agent, "renew", "shop.example.com", "--yes")
     wait_until("the Secret has the renewed certificate", lambda: read_delivered_certificate() != certificate)
     run(*agent, "status")
     run(*_AGENT_KUBECTL, "annotate", "secret", "shop-tls", "cert-manager.io/certificate-name=shop")

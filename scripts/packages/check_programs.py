@@ -38,8 +38,8 @@ END
 chmod 755 /usr/local/bin/update-dns
 timeout 60 sh -c 'until dig +short www.example.com | grep 127; do sleep 0.2; done'
 """
-_CA = "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem -issuer=dns -contact=me@example.test"
-_VARIABLES = "-variables=- <<< EXEC_PATH=/usr/local/bin/update-dns"
+_CA = "--ca=https://localhost:14100/dir --ca-bundle=/srv/ca.pem --issuer=dns --contact=me@example.test"
+_VARIABLES = "--variables=- <<< EXEC_PATH=/usr/local/bin/update-dns"
 
 # `nas`, the destination of the manual: another address of this host, with a web server and an SSH server.
 _NAS = """
@@ -80,11 +80,11 @@ def check_shipped_plugins(system: DebianContainer, pages: str) -> None:
     Raises Failed on failure.
     """
     start_programs(system)
-    system.run("for command in init invite join api-key storage; do acme-manager-server $command -help; done")
-    system.run("acme-manager-client list; acme-manager-client get www.example.com; acme-manager-client setup -help")
+    system.run("for command in init invite join api-key storage; do acme-manager-server $command --help; done")
+    system.run("acme-manager-client list; acme-manager-client get www.example.com; acme-manager-client setup --help")
     system.run(_DNS)
     _install_pre_issuance_hook(system)
-    system.type(f"acme-manager-server init {_CA} -challenge=exec -domain=example.com {_VARIABLES}")
+    system.type(f"acme-manager-server init {_CA} --challenge=exec --domain=example.com {_VARIABLES}")
     system.run("systemctl reload acme-manager")
     system.run(f"{pages} wildcard")
     system.expect("curl -sk https://127.0.0.1:8989/metrics", 'plugin="exec"', 'plugin="allowed"')
@@ -121,5 +121,5 @@ def _check_ssh_deployment(system: DebianContainer) -> None:
         "openssl s_client -connect nas.example.com:443 </dev/null 2>/dev/null | openssl x509 -noout -ext subjectAltName"
     )
     system.run(f"timeout 60 sh -c {shlex.quote(f'until {probe_command} | grep www.example.com; do sleep 0.2; done')}")
-    system.expect("acme-manager-client deliver nas -dry-run", "the login works", "already has this certificate")
+    system.expect("acme-manager-client deliver nas --dry-run", "the login works", "already has this certificate")
     system.expect("acme-manager-client deliver nas", "served")

@@ -84,8 +84,8 @@ def assert_cluster_has_certificate(token: str, serial: str, *hosts: Host) -> Non
 def create_cluster(host: Host) -> tuple[str, str]:
     """Create a cluster with a certificate. Return an authorization header and the certificate's serial number."""
     host.system.run(
-        f"acme-manager-server init -contact=me@example.test -ca=https://{CA_ADDRESS}:14000/dir -ca-bundle=/srv/ca.pem "
-        "-issuer=test -start -api-key-file=/root/api-key"
+        f"acme-manager-server init --contact=me@example.test --ca=https://{CA_ADDRESS}:14000/dir "
+        "--ca-bundle=/srv/ca.pem --issuer=test --start --api-key-file=/root/api-key"
     )
     key = (host.system.root / "root/api-key").read_text().strip()
     token = host.ask("/api/v1/token", f"X-API-Key: {key}", body=_TOKEN)["token"]

@@ -53,7 +53,7 @@ _AGENT = """
 pin=$(openssl s_client -connect 127.0.0.1:8989 </dev/null 2>/dev/null | openssl x509 -noout -pubkey |
     openssl pkey -pubin -outform der | openssl dgst -sha256 -binary | base64)
 sed -i 's|^ACME_MANAGER_URL=.*|ACME_MANAGER_URL=https://127.0.0.1:8989/api/v1|' /etc/default/acme-manager-client
-sed -i "s|^FLAGS=.*|FLAGS=-client.tls-pinned-key=sha256//$pin|" /etc/default/acme-manager-client
+sed -i "s|^FLAGS=.*|FLAGS=--client.tls-pinned-key=sha256//$pin|" /etc/default/acme-manager-client
 cat >/etc/acme-manager/client-config.yml <<END
 common: {certificate_deploy: true, certificate_dir: /var/lib/acme-manager-client/certificates}
 certificate: [{domain: www.example.test, issuer: public}]
@@ -131,7 +131,7 @@ def check_initial_setup(system: DebianContainer) -> None:
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None:
         raise Failed(f"init shows no API key:\n{output}")
-    system.expect("acme-manager-server -health", "healthy")
+    system.expect("acme-manager-server --health", "healthy")
     # The leader stores the issuer after the start, and the agent retries a rejected request only at its next interval.
     read_issuer = f'curl -fsSk --header "X-API-Key: {key[1]}" https://127.0.0.1:8989/api/v1/issuers/public'
     system.run(f"timeout 120 sh -c 'until {read_issuer}; do sleep 0.2; done'")
@@ -150,7 +150,7 @@ def check_upgrade(system: DebianContainer) -> None:
         raise Failed("the agent was not restarted")
     check_single_restart(system, f"{_ZYPPER} install --force acme-manager-server acme-manager-openbao")
     system.run("systemctl is-active acme-manager acme-manager-client")
-    system.expect("acme-manager-server -health", "healthy")
+    system.expect("acme-manager-server --health", "healthy")
     system.expect("cat /etc/default/acme-manager", "# mine")
     system.expect("systemctl is-enabled acme-manager-client || true", "disabled")
 

@@ -16,8 +16,8 @@ _SERVER_ADDRESS = "10.0.0.50"
 _SERVER_URL = f"https://{_SERVER_ADDRESS}:8989"
 _ACME_URL = "https://acme.internal:8443"
 _INIT = (
-    f"acme-manager-server init -contact=me@example.test -ca=https://{CA_ADDRESS}:14000/dir -ca-bundle=/srv/ca.pem "
-    "-issuer=test -private-ca"
+    f"acme-manager-server init --contact=me@example.test --ca=https://{CA_ADDRESS}:14000/dir --ca-bundle=/srv/ca.pem "
+    "--issuer=test --private-ca"
 )
 _DEFAULT_ANSWERS = ("",) * 8
 _TIMEOUT_SECONDS = 180
@@ -185,7 +185,7 @@ def _wait_for_acme_server(host: Host) -> None:
 def _fetch_backup_from_mounted_folder(server: Host) -> bytes:
     """Add a mounted folder for the daily backups, and return the backup that the server copies there."""
     server.system.run("mkdir /mnt/nas; mount -t tmpfs -o mode=755 nas /mnt/nas")
-    server.system.run("acme-manager-server backup-schedule -folder=/mnt/nas")
+    server.system.run("acme-manager-server backup-schedule --folder=/mnt/nas")
     newest = _wait_for(server, f"ls {_BACKUP_FILES}").split()[-1]
     server.system.run(f"cp {newest} /root/backup.age")
     return (server.system.root / "root/backup.age").read_bytes()
@@ -197,7 +197,7 @@ def _check_rejected_restores(host: Host, backup: bytes, kept: KeptValues) -> Non
     files = host.system.run(list_files)
     for content, secret in ((backup[:-1], kept.storage_secret), (backup, "$(openssl rand -base64 32)")):
         (host.system.root / "root/rejected.age").write_bytes(content)
-        command = f"echo {secret} | acme-manager-server restore /root/rejected.age -backup.secret-file=-"
+        command = f"echo {secret} | acme-manager-server restore /root/rejected.age --backup.secret-file=-"
         host.system.expect(command, "Nothing was changed", fails=True)
     if host.system.run(list_files) != files:
         raise Failed("a rejected restore has changed files")
@@ -207,7 +207,7 @@ def _restore(host: Host, backup: bytes, kept: KeptValues, page: str, heading: st
     """Run the manual's one command, and log in with the API key and the pin of the lost server."""
     (host.system.root / "root/backup.age").write_bytes(backup)
     (command,) = read_documented_commands(page, heading, {"FILE": "/root/backup.age"}).strip().splitlines()
-    host.system.expect(f"echo {kept.storage_secret} | {command} -backup.secret-file=-", "The server is running.")
+    host.system.expect(f"echo {kept.storage_secret} | {command} --backup.secret-file=-", "The server is running.")
     _log_in(host, kept)
 
 

@@ -29,7 +29,7 @@ REGISTRY = "localhost"
 _SYSTEM_PROGRAMS = ("prlimit", "python3")  # kept in /usr/bin; prlimit starts plugins
 
 _SERVER_INSTALL_HINTS = {
-    "agent": "mount a folder with those of a release, and name it: -server.agent-packages",
+    "agent": "mount a folder with those of a release, and name it: --server.agent-packages",
     "embedded": "use the image acme-manager-with-openbao",
     "lego": "use an unmodified image of the server, which includes lego",
 }
@@ -60,7 +60,7 @@ SERVER = ImageProgram(
     package="acme-manager-server",
     description="Certificate manager that issues, renews, deploys and verifies TLS certificates",
     data_folder="var/lib/acme-manager",
-    arguments=("-config-path=/etc/acme-manager/config.yml",),
+    arguments=("--config-path=/etc/acme-manager/config.yml",),
     ports=("8989/tcp", "7946/tcp", "7946/udp"),
     install_hints=_SERVER_INSTALL_HINTS,
 )
@@ -68,7 +68,7 @@ AGENT = ImageProgram(
     package="acme-manager-client",
     description="Agent that deploys and verifies the TLS certificates of an ACME Manager server",
     data_folder="var/lib/acme-manager-client",
-    arguments=("-client.config-path=/etc/acme-manager/client-config.yml",),
+    arguments=("--client.config-path=/etc/acme-manager/client-config.yml",),
     ports=("8989/tcp",),
 )
 

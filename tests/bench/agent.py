@@ -53,7 +53,7 @@ async def bench_agent(rounds: int, idle_seconds: int, sources: Sequence[SourceTr
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)
         tls = server_files(folder)
-        flags = (f"-server.tls-cert-file={tls.chain}", f"-server.tls-key-file={tls.key}")
+        flags = (f"--server.tls-cert-file={tls.chain}", f"--server.tls-key-file={tls.key}")
         async with open_site(folder, flags=flags) as site:
             for number in range(rounds):
                 used[_BARE].append(_importing(_LIBRARIES))
@@ -105,8 +105,8 @@ async def _host(
     requests = [{"issuer": "pebble", "domain": f"{name}{number}.example.test"} for number in range(_CERTIFICATES)]
     agent.configure(*requests, certificate_backup=bool(sections))
     files = [agent.certificates / "pebble" / f"{request['domain']}.crt" for request in requests]
-    flags = ("-server.listen-address=127.0.0.1:0", "-client.check-config-interval=10s")
-    with agent.serving(*flags, f"-client.tls-ca-file={tls.ca}", command=source.agent_command) as service:
+    flags = ("--server.listen-address=127.0.0.1:0", "--client.check-config-interval=10s")
+    with agent.serving(*flags, f"--client.tls-ca-file={tls.ca}", command=source.agent_command) as service:
         with trio.move_on_after(_INSTALL_TIMEOUT_SECONDS):
             while not all(file.exists() for file in files):  # noqa: ASYNC110 nobody sets an event of ours
                 await trio.sleep(_POLL_INTERVAL_SECONDS)

@@ -185,7 +185,7 @@ async def _host(folder: Path, cluster: Cluster, number: int) -> AbstractAsyncCon
 
 
 async def _start(stack: AsyncExitStack, command: tuple[str, ...], host: ManagedHost) -> Program:
-    service = stack.enter_context(host.agent.serving("-server.listen-address=", command=command))
+    service = stack.enter_context(host.agent.serving("--server.listen-address=", command=command))
     await _until(
         lambda: bool(host.shown or host.failures),
         within=_FIRST_CERTIFICATE_TIMEOUT_SECONDS,

@@ -315,7 +315,7 @@ async def _measure_source(source: SourceTree, count: int) -> _Figures:
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)
         certificate, key = self_signed(folder)
-        flags = (f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}")
+        flags = (f"--server.tls-cert-file={certificate}", f"--server.tls-key-file={key}")
         common = {"ring_keys": [b64encode(bytes(32)).decode()]}
         async with open_cluster(
             folder, start=False, flags=flags, common=common, command=source.server_command

@@ -109,7 +109,7 @@ class Agent:
             program.kill()
 
     def _deploys_certificates(self, flags: Sequence[str]) -> bool:
-        return bool(self.content.get("certificate")) or "-client.pull-only" in flags
+        return bool(self.content.get("certificate")) or "--client.pull-only" in flags
 
     def _require_closing_check(self, flags: Sequence[str] = ()) -> None:
         if self._deploys_certificates(flags):
@@ -117,7 +117,7 @@ class Agent:
 
     @property
     def _flags(self) -> tuple[str, ...]:
-        return (f"-client.config-path={self.folder}/client-config.yml", f"-client.manager-url={self.url}")
+        return (f"--client.config-path={self.folder}/client-config.yml", f"--client.manager-url={self.url}")
 
     @property
     def _environment(self) -> dict[str, str]:

@@ -24,7 +24,7 @@ from tests.support.servers.openbao import OpenBao, openbao
 from tests.support.servers.pebble import Pebble, pebble
 
 ZONE = "example.test"
-SHORT_LEASE = "-ring.leader-lease=3s"  # for tests that wait for many failovers
+SHORT_LEASE = "--ring.leader-lease=3s"  # for tests that wait for many failovers
 _POLL_INTERVAL_SECONDS = 0.3  # each poll takes CPU time that the nodes need for the election
 _REQUEST_TIMEOUT_SECONDS = 10.0  # on a busy machine
 _JSON = {"Accept": "application/json"}
@@ -183,10 +183,10 @@ async def open_cluster(
 def ring_flags(place: Place, port: int, others: Sequence[Place]) -> tuple[str, ...]:
     """Return the flags that make a node join a ring with these other nodes."""
     return (
-        f"-ring.instance-id={place.name}",
-        f"-ring.instance-addr={place.address}",
-        f"-ring.instance-port={port}",
-        f"-ring.join-members={','.join(f'{other.address}:{port}' for other in others)}",
+        f"--ring.instance-id={place.name}",
+        f"--ring.instance-addr={place.address}",
+        f"--ring.instance-port={port}",
+        f"--ring.join-members={','.join(f'{other.address}:{port}' for other in others)}",
     )
 
 

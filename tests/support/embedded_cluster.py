@@ -145,7 +145,7 @@ class Embedded:
     async def create_alone(self, node: Node) -> None:
         """Make a node that is waiting for its peers create the storage without them."""
         await self.until_said("storage create")
-        assert "Would create storage" in await self.command(node, "storage", "create", "-dry-run")
+        assert "Would create storage" in await self.command(node, "storage", "create", "--dry-run")
         await self.command(node, "storage", "create")
 
     async def until_said(self, words: str) -> None:
@@ -165,7 +165,7 @@ class Embedded:
 
     async def command(self, node: Node, *words: str, timeout_seconds: float = COMMAND_TIMEOUT_SECONDS) -> str:
         """Run `acme-manager-server …` for a node, and return the output. Raises CommandFailed."""
-        flags = [word for word in node.program.argv if word.startswith("-ring.")]
+        flags = [word for word in node.program.argv if word.startswith("--ring.")]
         done = await completed(
             [*words, *flags], folder=node.folder, env={"HOME": str(node.folder)}, timeout_seconds=timeout_seconds
         )
@@ -181,7 +181,7 @@ class CommandFailed(Exception):
 
 def read_start_empty_flag(log: str) -> str:
     """Return the flag that a node which has lost its data has last advised."""
-    return str(re.findall(r"-storage\.start-empty=[\w,]+", log)[-1])
+    return str(re.findall(r"--storage\.start-empty=[\w,]+", log)[-1])
 
 
 def processes_in(folder: Path) -> list[int]:

@@ -25,7 +25,7 @@ from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 API_KEY = "the administrator's key"
 COMMAND = (sys.executable, "-m", "acme_manager")
 _ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).parents[2])}
-_ALONE = ("-ring.instance-id=node", "-ring.instance-addr=127.0.0.1", "-ring.instance-port=0")
+_ALONE = ("--ring.instance-id=node", "--ring.instance-addr=127.0.0.1", "--ring.instance-port=0")
 AS_ADMINISTRATOR = {"X-API-Key": API_KEY}
 
 
@@ -138,12 +138,12 @@ def new_node(
 
 def node_in(folder: Path, address: str, flags: tuple[str, ...], *, name: str, command: tuple[str, ...] = ()) -> Node:
     """Return a node for the files in a folder, without starting it."""
-    argv = (*(command or COMMAND), f"-server.listen-address={address}", *flags)
+    argv = (*(command or COMMAND), f"--server.listen-address={address}", *flags)
     kind = Program if command else OurProgram
     program = kind(argv=argv, folder=folder, env=_ENVIRONMENT, niceness=get_node_niceness())
     section = yaml.safe_load((folder / "config.yml").read_text()).get("tls") or {}
     tls_settings = section.keys() & {"secret", "cert_file"}
-    scheme = "https" if tls_settings or any(flag.startswith("-server.tls-cert-file=") for flag in flags) else "http"
+    scheme = "https" if tls_settings or any(flag.startswith("--server.tls-cert-file=") for flag in flags) else "http"
     return Node(url=f"{scheme}://{address}", folder=folder, program=program, name=name)
 
 

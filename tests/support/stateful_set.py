@@ -65,11 +65,11 @@ class Pods:
             "kubernetes": kubernetes,
         }
         flags = (
-            f"-ring.instance-id={name}",
-            f"-ring.instance-addr={address}",
-            f"-ring.instance-port={self.ring_port}",
-            f"-ring.join-members={SERVICE}:{self.ring_port}",
-            "-server.shutdown-delay=1s",
+            f"--ring.instance-id={name}",
+            f"--ring.instance-addr={address}",
+            f"--ring.instance-port={self.ring_port}",
+            f"--ring.join-members={SERVICE}:{self.ring_port}",
+            "--server.shutdown-delay=1s",
         )
         with Place(name, address).here():
             node = new_node(

@@ -16,7 +16,7 @@ _COMMANDS_BY_STEP = {
     "certificate": "acme-manager certificate request DOMAIN",
     "host": "acme-manager host add DOMAIN",
     "notifications": "acme-manager receiver create NAME --type slack",
-    "backup": "acme-manager-server backup-schedule -folder=/mnt/NAME",
+    "backup": "acme-manager-server backup-schedule --folder=/mnt/NAME",
 }
 _STEP = click.Choice([*_COMMANDS_BY_STEP])
 

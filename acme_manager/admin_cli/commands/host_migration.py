@@ -189,7 +189,7 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
     offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
     outcomes = {certificate["outcome"] for certificate in migration["certificates"] if certificate["selected"]}
     if wait and outcomes != {"migrated"}:
-        print_note("Fix the causes, and then run on the host: sudo acme-manager-client setup -retry")
+        print_note("Fix the causes, and then run on the host: sudo acme-manager-client setup --retry")
         raise click.exceptions.Exit(ExitCode.FAILED)
 
 

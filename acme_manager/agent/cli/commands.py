@@ -48,7 +48,7 @@ _SERVICE_COMMAND = CliCommand(
     details="Run the commands as root. They use /etc/acme-manager/client-config.yml, and need no enrollment token.",
     arguments="COMMAND",
     min_arguments=1,
-    examples=("list", "change app -owner=1000", "remove app -dry-run"),
+    examples=("list", "change app --owner=1000", "remove app --dry-run"),
     flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceFlags",
     manual_page="deployment/services.md",
     commands=(
@@ -57,7 +57,7 @@ _SERVICE_COMMAND = CliCommand(
             summary="Show each service and destination: certificate, files, owner, reload command and last check.",
             arguments="[NAME…]",
             max_arguments=None,
-            examples=("", "app -json"),
+            examples=("", "app --json"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceListFlags",
             manual_page="deployment/services.md",
         ),
@@ -69,7 +69,7 @@ _SERVICE_COMMAND = CliCommand(
             arguments="NAME",
             min_arguments=1,
             max_arguments=1,
-            examples=("app -check=localhost:8443", "app -certificate=wildcard", "nas -password-file=/root/password"),
+            examples=("app --check=localhost:8443", "app --certificate=wildcard", "nas --password-file=/root/password"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceChangeFlags",
             manual_page="deployment/services.md",
         ),
@@ -80,7 +80,7 @@ _SERVICE_COMMAND = CliCommand(
             arguments="NAME",
             min_arguments=1,
             max_arguments=1,
-            examples=("app -dry-run", "app"),
+            examples=("app --dry-run", "app"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceRemoveFlags",
             manual_page="deployment/services.md",
         ),
@@ -92,7 +92,7 @@ AGENT = CliCommand(
     summary="Run the ACME Manager agent, which requests, installs and renews this host's certificates.",
     details="With a command, the program runs that command and exits.",
     arguments="[COMMAND]",
-    examples=("status", "-dry-run", "-client.once"),
+    examples=("status", "--dry-run", "--client.once"),
     flags_class="acme_manager.agent.flags:AgentFlags",
     manual_page="deployment/agent.md",
     commands=(
@@ -102,7 +102,7 @@ AGENT = CliCommand(
             "Show this host's certificates: days left, next renewal and pending actions.",
             _NAME_ARGUMENT_HELP,
             flags=("json",),
-            examples=("", "-json"),
+            examples=("", "--json"),
         ),
         _define_agent_command(
             "list",
@@ -110,13 +110,13 @@ AGENT = CliCommand(
             "List the certificates on the server that this API token can read.",
             _NAME_ARGUMENT_HELP,
             flags=("json",),
-            examples=("", "-json"),
+            examples=("", "--json"),
         ),
         _define_agent_command(
             "get",
             "NAME…",
             "Print a certificate and its chain as PEM.",
-            f"{_NAME_ARGUMENT_HELP} With -json, the output includes the private key if the server generated it.",
+            f"{_NAME_ARGUMENT_HELP} With --json, the output includes the private key if the server generated it.",
             flags=("json",),
             examples=("www.example.com > www.pem",),
         ),
@@ -143,16 +143,16 @@ AGENT = CliCommand(
             f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
             "common.revoke_on_delete is set.",
             flags=("json", "yes", "dry-run", "remove-entry"),
-            examples=("www.example.com", "www.example.com -remove-entry"),
+            examples=("www.example.com", "www.example.com --remove-entry"),
         ),
         _define_agent_command(
             "deliver",
             "DESTINATION…",
             "Deploy certificates to destinations, such as appliances, now.",
-            "DESTINATION is a name under 'destinations' in the agent's configuration. With -dry-run, the command "
+            "DESTINATION is a name under 'destinations' in the agent's configuration. With --dry-run, the command "
             "only tests the login and shows what would change.",
             flags=("json", "dry-run"),
-            examples=("firewall -dry-run", "firewall"),
+            examples=("firewall --dry-run", "firewall"),
             manual_page="deployment/destinations.md",
         ),
         _define_agent_command(
@@ -162,7 +162,7 @@ AGENT = CliCommand(
             f"{_NAME_ARGUMENT_HELP} The command runs post_cmd_run, needs no server, and changes no certificate. The "
             "exit code is 5 if a hook fails.",
             flags=("json", "dry-run"),
-            examples=("", "www.example.com -client.config-path=new-config.yml"),
+            examples=("", "www.example.com --client.config-path=new-config.yml"),
             manual_page="deployment/deploy-hooks.md",
         ),
         _define_agent_command(
@@ -189,16 +189,16 @@ AGENT = CliCommand(
             "upgrade",
             "",
             "Upgrade the agent to the version that the server offers.",
-            "Run it as root. With -dry-run, the command only compares the versions.",
+            "Run it as root. With --dry-run, the command only compares the versions.",
             flags=("dry-run",),
-            examples=("-dry-run", ""),
+            examples=("--dry-run", ""),
         ),
         CliCommand(
             name="setup",
             summary="Enroll this host, install a certificate and configure the web server.",
             details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
-            examples=("-server=https://acme.example.com:8989", "-retry", "-undo"),
+            examples=("--server=https://acme.example.com:8989", "--retry", "--undo"),
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
             manual_page="deployment/agent.md",
         ),

@@ -66,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         _ = flags.deletion_limit
     except ValueError as error:
-        exit_with_usage_error(f"{PROGRAM}: invalid value for flag -client.max-deletions: {error}")
+        exit_with_usage_error(f"{PROGRAM}: invalid value for flag --client.max-deletions: {error}")
     _reject_ignored_input(flags, command, names, words)
     is_daemon = not (command or flags.once or flags.dry_run or flags.config_check or flags.import_from)
     if not is_daemon or "client.config-path" not in parse_flags(list_declared_flags(AgentFlags), words):
@@ -80,7 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logs.configure_logging(level, flags.log_format, stream, sentences=plain_text and (prints_result or flags.once))
     if flags.manager_token:
         structlog.get_logger(__name__).warning(
-            "all users of this host can see -client.manager-token in the process list; -client.token-file is safer"
+            "all users of this host can see --client.manager-token in the process list; --client.token-file is safer"
         )
     try:
         return (
@@ -96,23 +96,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _reject_ignored_input(flags: AgentFlags, command: str, names: Sequence[str], words: Sequence[str]) -> None:
     """Exit if the command would ignore a typed flag or argument. The service's flags limit only the service's runs."""
     if command and flags.import_from:
-        exit_with_usage_error(f"{PROGRAM} {command}: -import can't be combined with a command: remove one of them")
+        exit_with_usage_error(f"{PROGRAM} {command}: --import can't be combined with a command: remove one of them")
     if flags.remove_entry and command != "delete":
-        exit_with_usage_error(f"{PROGRAM}: -remove-entry applies only to the delete command: remove the flag")
+        exit_with_usage_error(f"{PROGRAM}: --remove-entry applies only to the delete command: remove the flag")
     if command == "upgrade" and names:
         exit_with_usage_error(
             f"{PROGRAM} upgrade: unexpected argument '{names[0]}': the server's version is the only choice. To show "
-            "that version, run the command with -dry-run"
+            "that version, run the command with --dry-run"
         )
     if command == "revoke" and flags.pull_only:
         exit_with_usage_error(
-            f"{PROGRAM} revoke: -client.pull-only forbids changes on the server: remove the flag to revoke"
+            f"{PROGRAM} revoke: --client.pull-only forbids changes on the server: remove the flag to revoke"
         )
     has_limit = "client.max-deletions" in parse_flags(list_declared_flags(AgentFlags), words)
     limit = flags.deletion_limit if has_limit else None
     if command in {"revoke", "delete"} and limit is not None and len(set(names)) > limit:
         exit_with_usage_error(
-            f"{PROGRAM} {command}: more certificates are named than -client.max-deletions={limit} allows: raise or "
+            f"{PROGRAM} {command}: more certificates are named than --client.max-deletions={limit} allows: raise or "
             "remove that limit"
         )
 

@@ -79,7 +79,7 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
 def _change_trust_export(places: AgentInstallation, name: str, export: TrustExport, flags: ServiceChangeFlags) -> int:
     if flags.certificate:
         raise Conflict(
-            f"{name} has no certificate. For another issuer, run that issuer's install command with -replace"
+            f"{name} has no certificate. For another issuer, run that issuer's install command with --replace"
         )
     target = require_target(export.target)
     _reject_foreign_flags(name, target, flags)
@@ -135,14 +135,14 @@ def _confirm_and_apply(
         return 0
     print(describe_next_verification(plan.key))
     if changes:
-        print("To revert this change, run `sudo acme-manager-client setup -undo`.")
+        print("To revert this change, run `sudo acme-manager-client setup --undo`.")
     return EXIT_NOT_SERVED
 
 
 def _update_unfinished_setup(
     places: AgentInstallation, target: Target, enrollment: HostEnrollment, old_key: str, new_key: str
 ) -> None:
-    """Keep `setup -retry` from bringing back the answers or the certificate that this command has replaced."""
+    """Keep `setup --retry` from bringing back the answers or the certificate that this command has replaced."""
     setup = UnfinishedSetup.find_for_service(places, old_key)
     if setup:
         answers = {**setup.answers, **{question.flag: "" for question in target.questions}}
@@ -181,8 +181,8 @@ def _select_certificate(reference: str, enrollments: Mapping[str, HostEnrollment
     problem = f"'{reference}' does not identify a certificate that this host has installed and can read"
     if not reference:
         problem = "the destination has no certificate"
-    choice = f"Set -certificate to one of {', '.join(enrollments)}. " if enrollments else ""
-    raise NotFound(f"{problem}. {choice}To switch to a new certificate, run its install command with -replace")
+    choice = f"Set --certificate to one of {', '.join(enrollments)}. " if enrollments else ""
+    raise NotFound(f"{problem}. {choice}To switch to a new certificate, run its install command with --replace")
 
 
 def _switch_web_server(
@@ -201,7 +201,7 @@ def _switch_web_server(
             f"service's configuration: run the install command of {identity} for the service"
         )
     if any(flags.answers.values()):
-        raise Conflict("a web server's -certificate can't be combined with other answers: run two commands")
+        raise Conflict("a web server's --certificate can't be combined with other answers: run two commands")
     enrollment = enrollments[identity]
     previous = enrollments.get(service.identity)
     if previous and not any(
@@ -209,7 +209,7 @@ def _switch_web_server(
         for name in previous.names
         for new_name in enrollment.names
     ):
-        raise Conflict(f"{identity} has none of the names of {service.identity}: choose another -certificate")
+        raise Conflict(f"{identity} has none of the names of {service.identity}: choose another --certificate")
     print(f"This switches the sites of {service.name} for which {identity} is valid:")
     print(describe_setting("certificate", service.identity, identity))
     setup = UnfinishedSetup(

@@ -143,7 +143,7 @@ def _remove_entry_service(
         effect = f"The certificate {entry.identity} stays installed for its other services and destinations."
     elif installs_all:
         editor.remove_item(path)
-        effect = f"With -client.pull-only, the agent keeps installing {entry.identity} while its token can read it."
+        effect = f"With --client.pull-only, the agent keeps installing {entry.identity} while its token can read it."
     elif entry.install:
         editor.remove_item(path)
         effect = describe_abandoned_files(get_certificate_paths(config.common, entry.identity).key.with_suffix(".*"))
@@ -157,7 +157,7 @@ def _remove_entry_service(
 
 
 def _advise_deletion(identity: str) -> str:
-    command = f"sudo acme-manager-client delete {shlex.quote(identity)} -remove-entry"
+    command = f"sudo acme-manager-client delete {shlex.quote(identity)} --remove-entry"
     return f"To delete the certificate, also on the server, run `{command}`"
 
 

@@ -30,9 +30,9 @@ def print_lines(lines: Iterable[str]) -> None:
 
 
 def confirm(dialogue: SettingPrompter, question: str, *, assume_yes: bool) -> bool:
-    """Return True if the user agrees. Without a terminal, only `-yes` agrees."""
+    """Return True if the user agrees. Without a terminal, only `--yes` agrees."""
     if assume_yes:
         return True
     if not dialogue.is_interactive:
-        raise make_flag_error("-yes", f"is missing: add -yes to confirm without a terminal: {question}")
-    return dialogue.ask_setting("-yes", question, parse_yes_or_no, default="yes")
+        raise make_flag_error("--yes", f"is missing: add --yes to confirm without a terminal: {question}")
+    return dialogue.ask_setting("--yes", question, parse_yes_or_no, default="yes")

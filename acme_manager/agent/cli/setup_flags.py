@@ -41,7 +41,7 @@ class SetupFlags:
         TARGET_FLAG,
         "",
         f"What will use the certificate: {', '.join(_OFFERED_TARGET_IDS)}. "
-        f"Empty: {DEFAULT_TARGET_ID}. Each question of a target has a flag, which -help-all lists.",
+        f"Empty: {DEFAULT_TARGET_ID}. Each question of a target has a flag, which --help-all lists.",
     )
     answers: Mapping[str, str] = flag_group("", declare_question_flags())
     web_server: str = flag(
@@ -53,7 +53,7 @@ class SetupFlags:
         "replace",
         False,
         "Give a wildcard certificate also to the sites that have a certificate for their exact name. "
-        "With -target: switch the service or destination from another certificate to this certificate.",
+        "With --target: switch the service or destination from another certificate to this certificate.",
     )
     yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")
     retry: bool = flag(
@@ -62,11 +62,11 @@ class SetupFlags:
     force: bool = flag(
         "force",
         False,
-        "With -undo: go back even to a certificate that clients reject, or while a service reads migrated files.",
+        "With --undo: go back even to a certificate that clients reject, or while a service reads migrated files.",
     )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
-    undo_all: bool = flag("all", False, "With -undo: undo every setup on this host, to retire the host.")
-    dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
+    undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
+    dry_run: bool = flag("dry-run", False, "Print what the setup or --undo would change, and change nothing.")
     reload: str = flag(
         "reload",
         "",

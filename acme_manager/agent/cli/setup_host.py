@@ -39,36 +39,38 @@ def main(words: Sequence[str]) -> int:
         has_other_flags = attrs.asdict(flags) != attrs.asdict(SetupFlags(reload=flags.reload))
         if has_other_flags or flags.reload not in WEB_SERVERS:
             exit_with_usage_error(
-                f"acme-manager-client setup: -reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
+                f"acme-manager-client setup: --reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
             )
         return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
     if flags.undo_all and not flags.undo:
-        exit_with_usage_error("acme-manager-client setup: -all applies only to -undo: add -undo, or remove -all")
+        exit_with_usage_error("acme-manager-client setup: --all applies only to --undo: add --undo, or remove --all")
     if flags.force and not flags.undo:
-        exit_with_usage_error("acme-manager-client setup: -force applies only to -undo: add -undo, or remove -force")
+        exit_with_usage_error(
+            "acme-manager-client setup: --force applies only to --undo: add --undo, or remove --force"
+        )
     if flags.retry and (flags.undo or flags.server or flags.pinned_key):
         exit_with_usage_error(
-            "acme-manager-client setup: -retry repeats the most recent setup with its server: run "
-            "`acme-manager-client setup -retry` without -undo, -server and -pinned-key"
+            "acme-manager-client setup: --retry repeats the most recent setup with its server: run "
+            "`acme-manager-client setup --retry` without --undo, --server and --pinned-key"
         )
     if flags.migrate and (flags.undo or flags.retry):
         exit_with_usage_error(
-            "acme-manager-client setup: -undo and -retry find a migration themselves: remove -migrate"
+            "acme-manager-client setup: --undo and --retry find a migration themselves: remove --migrate"
         )
     if flags.undo and flags.web_server:
         exit_with_usage_error(
-            "acme-manager-client setup: -undo reverts the most recent setup, whichever web server it changed: remove "
-            "-web-server, and add -dry-run to see the changes"
+            "acme-manager-client setup: --undo reverts the most recent setup, whichever web server it changed: remove "
+            "--web-server, and add --dry-run to see the changes"
         )
     if flags.replace and (flags.undo or flags.web_server == NO_WEB_SERVER):
         exit_with_usage_error(
-            f"acme-manager-client setup: -replace has no effect with -undo or -web-server={NO_WEB_SERVER}: remove "
-            "-replace"
+            f"acme-manager-client setup: --replace has no effect with --undo or --web-server={NO_WEB_SERVER}: remove "
+            "--replace"
         )
     if flags.undo and (flags.target or any(flags.answers.values())):
         exit_with_usage_error(
-            "acme-manager-client setup: -undo reverts the most recent setup, whichever target it had: remove -target "
-            "and the target's flags, and add -dry-run to see the changes"
+            "acme-manager-client setup: --undo reverts the most recent setup, whichever target it had: remove --target "
+            "and the target's flags, and add --dry-run to see the changes"
         )
     return run_and_print_errors(lambda: _set_up_host(flags))
 
@@ -100,8 +102,8 @@ def _set_up_host(flags: SetupFlags) -> int:
     if is_for_trust != (target.group is TargetGroup.TRUST):
         content = "roots and CRLs" if is_for_trust else "a certificate"
         raise Conflict(
-            f"this install command is for {content}, which -target={target.id} does not install: run the command "
-            "with its original -target, or create an install command for this target"
+            f"this install command is for {content}, which --target={target.id} does not install: run the command "
+            "with its original --target, or create an install command for this target"
         )
     if target.id == DEFAULT_TARGET_ID:
         return run_install_command(session, dialogue, partial(plan_web_server_install, session, dialogue))
@@ -119,14 +121,14 @@ def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
 
 
 def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:
-    """Return the target of `-target`, or of the setup that is retried. Raises Conflict."""
+    """Return the target of `--target`, or of the setup that is retried. Raises Conflict."""
     target_id = flags.target or DEFAULT_TARGET_ID
     if flags.retry:
         target_id = UnfinishedSetup.load(places).target
         if flags.target not in {"", target_id}:
             exit_with_usage_error(
-                f"acme-manager-client setup: -retry repeats the setup for -target={target_id}: for another target, run "
-                "a new install command"
+                f"acme-manager-client setup: --retry repeats the setup for --target={target_id}: for another target, "
+                "run a new install command"
             )
     targets = {target.id: target for target in list_setup_targets()}
     if target_id not in targets:
@@ -145,8 +147,8 @@ def _reject_flags_of_other_targets(flags: SetupFlags, target: Target) -> None:
     for name, value in {**flags.answers, **web_server_values}.items():
         if value and name not in own_flags:
             exit_with_usage_error(
-                f"acme-manager-client setup: --{name} does not apply to -target={target.id}, whose flags are "
-                f"{', '.join(f'--{flag}' for flag in own_flags)}: remove --{name}, or choose another -target"
+                f"acme-manager-client setup: --{name} does not apply to --target={target.id}, whose flags are "
+                f"{', '.join(f'--{flag}' for flag in own_flags)}: remove --{name}, or choose another --target"
             )
 
 

@@ -1,4 +1,4 @@
-"""`setup -migrate`: proposes this host's certificates, waits for a person's decision, and prints the results."""
+"""`setup --migrate`: proposes this host's certificates, waits for a person's decision, and prints the results."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SelectedCertificate, SwitchOutcome
 
 _CONTINUE_ADVICE = f"To continue the migration, run `{RETRY_COMMAND}`."
-_UNDO_ADVICE = "To undo the migration, run `sudo acme-manager-client setup -undo`."
+_UNDO_ADVICE = "To undo the migration, run `sudo acme-manager-client setup --undo`."
 
 
 def migrate_host(

@@ -26,9 +26,9 @@ from acme_manager.domain.times import parse_go_time
 
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
 NO_SERVICE_NOTICE = (
-    "The agent has no service here. For renewals, run `acme-manager-client -client.once` hourly as root."
+    "The agent has no service here. For renewals, run `acme-manager-client --client.once` hourly as root."
 )
-RETRY_COMMAND = "sudo acme-manager-client setup -retry"
+RETRY_COMMAND = "sudo acme-manager-client setup --retry"
 EXIT_NOT_SERVED = 3
 
 
@@ -90,7 +90,7 @@ def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: 
 
 def ask_for_server(dialogue: SettingPrompter, flags: SetupFlags) -> tuple[str, str]:
     """Return the server's URL and the enrollment token. Raises ConfigInvalid."""
-    url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
+    url = dialogue.ask_setting("--server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
     enrollment_token = dialogue.ask_setting(
         _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
     )

@@ -1,4 +1,4 @@
-"""Plans the install command with `-target`, for a local service or a destination of the catalogue."""
+"""Plans the install command with `--target`, for a local service or a destination of the catalogue."""
 
 from __future__ import annotations
 

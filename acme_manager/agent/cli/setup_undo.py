@@ -1,4 +1,4 @@
-"""`acme-manager-client setup -undo`: reverts recorded setups in the files of the web server and of the agent."""
+"""`acme-manager-client setup --undo`: reverts recorded setups in the files of the web server and of the agent."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 
-_UNDO_ALL_COMMAND = "acme-manager-client setup -undo -all"
+_UNDO_ALL_COMMAND = "acme-manager-client setup --undo --all"
 _INSTALLED_MARKER_FILE = "installed"  # created if web/hosts/install.sh installed the package
 _PACKAGE_MANAGER_FLAGS = {"apt-get": "-qy", "dnf": "-qy", "zypper": "-nq", "yum": "-qy"}
 

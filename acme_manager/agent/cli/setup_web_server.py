@@ -37,7 +37,7 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 
 _OTHER_TARGETS_ADVICE = (
-    "For another service, end the command with `sudo sh -s -- -target=container`, or java, mail or files"
+    "For another service, end the command with `sudo sh -s -- --target=container`, or java, mail or files"
 )
 
 
@@ -64,7 +64,7 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
 
 
 def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebServerDriver | None:
-    """Return the web server that will use the certificate, or None for `-web-server=none`. Raises Conflict."""
+    """Return the web server that will use the certificate, or None for `--web-server=none`. Raises Conflict."""
     if requested_name == NO_WEB_SERVER:
         return None
     candidates = (
@@ -77,7 +77,7 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
         raise Conflict(
             f"this host has none of {supported}. Install one and run "
             "the install command again. To get only the certificate files, end the install command with "
-            f"`sudo sh -s -- -web-server={NO_WEB_SERVER}`. {_OTHER_TARGETS_ADVICE}"
+            f"`sudo sh -s -- --web-server={NO_WEB_SERVER}`. {_OTHER_TARGETS_ADVICE}"
         )
 
     def validate_web_server_name(text: str) -> str:
@@ -88,7 +88,9 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
     question = f"Which web server should use the certificate: {', '.join(candidates)}?"
     only_candidate = candidates[0] if len(candidates) == 1 else ""
     return WEB_SERVERS[
-        dialogue.ask_setting("-web-server", question, validate_web_server_name, answer=requested_name or only_candidate)
+        dialogue.ask_setting(
+            "--web-server", question, validate_web_server_name, answer=requested_name or only_candidate
+        )
     ]
 
 
@@ -165,7 +167,7 @@ def _describe_manual_steps(plan: HostSetupPlan) -> Iterator[str]:
     yield indent(kind.lines.format(*plan.certificate.paths), "    ")
     yield f"Then reload {kind.name}, and verify the result with `sudo acme-manager-client status`."
     yield f"If you remove the cause instead, run `{RETRY_COMMAND}`."
-    yield f"If this host needs no site for these names, run `{RETRY_COMMAND} -web-server={NO_WEB_SERVER}`."
+    yield f"If this host needs no site for these names, run `{RETRY_COMMAND} --web-server={NO_WEB_SERVER}`."
 
 
 def _describe_remaining_work(

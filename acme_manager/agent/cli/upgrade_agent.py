@@ -48,7 +48,7 @@ async def fetch_upgrade_script(runner: AgentRunner) -> str:
     if not access.verifies_tls:
         raise UpgradeRefused(
             "upgrade refused because the server is unverified (its TLS certificate is not checked): replace "
-            "-client.tls-skip-verify with -client.tls-pinned-key or -client.tls-ca-file"
+            "--client.tls-skip-verify with --client.tls-pinned-key or --client.tls-ca-file"
         )
     for url in map(urlsplit, access.urls):
         if url.scheme != "https" and not is_loopback(url.hostname or ""):
@@ -61,5 +61,5 @@ def _build_upgrade_script_flags(flags: AgentFlags) -> list[str]:
     """Return the flags with which the script's download uses the agent's TLS settings."""
     pins = ";".join(f"sha256//{digest}=" for digest in _PIN_DIGEST.findall(flags.tls_pinned_key))  # in curl's syntax
     values = {"tls-pinned-key": pins, "tls-cert-file": flags.client_cert_file, "tls-key-file": flags.client_key_file}
-    words = [f"-client.{name}={value}" for name, value in values.items() if value]
-    return [*words, "-dry-run"] if flags.dry_run else words
+    words = [f"--client.{name}={value}" for name, value in values.items() if value]
+    return [*words, "--dry-run"] if flags.dry_run else words

@@ -1,4 +1,4 @@
-"""Reverts what setups have changed in the files of web servers, for `setup -undo` and `service remove`."""
+"""Reverts what setups have changed in the files of web servers, for `setup --undo` and `service remove`."""
 
 from __future__ import annotations
 
@@ -73,15 +73,15 @@ class WebServerUndo:
         return [*lines, *describe_planned_resumption(self.renewal_files)]
 
     def confirm(self, prompter: SettingPrompter, action: str, *, yes: bool, force: bool) -> bool:
-        """Return True if the user agrees. Raises Conflict if only `-yes` agrees to certificates that clients reject."""
+        """Return True if the user agrees. Raises Conflict if only `--yes` accepts certificates that clients reject."""
         if force or not self.rejections:
             return confirm(prompter, f"{action}?", assume_yes=yes)
         if yes or not prompter.is_interactive:
             raise Conflict(
                 "nothing was changed, because clients would reject the listed sites. Give these sites valid "
-                "certificates, or add -force. Removing the agent's package needs no undo"
+                "certificates, or add --force. Removing the agent's package needs no undo"
             )
-        return prompter.ask_setting("-force", f"{action} anyway?", parse_yes_or_no, default="no")
+        return prompter.ask_setting("--force", f"{action} anyway?", parse_yes_or_no, default="no")
 
     def apply(self, interruption: Interruption, *, force: bool, disables_modules: bool) -> Sequence[str]:
         """Revert and reload the web servers, and return what differs from the plan. Raises AcmeManagerError."""
@@ -160,5 +160,5 @@ def _revert_web_server(transaction: WebServerTransaction) -> ComparisonResult:
     except ChangeRolledBack as error:
         raise Conflict(
             f"{error}\nThe agent's files are unchanged. Fix the cause, or remove the agent's certificates from the "
-            "sites manually. Then run this command again. To accept a certificate that clients reject, add -force"
+            "sites manually. Then run this command again. To accept a certificate that clients reject, add --force"
         ) from None

@@ -1,1 +1,1 @@
-"""The interactive commands, such as `status`, `renew` and `-import`. Start reading at `subcommands.py`."""
+"""The interactive commands, such as `status`, `renew` and `--import`. Start reading at `subcommands.py`."""

@@ -1,4 +1,4 @@
-"""Imports certificates from other ACME clients (`-import`), so that no order is needed while they are valid.
+"""Imports certificates from other ACME clients (`--import`), so that no order is needed while they are valid.
 
 Certbot, lego, acme.sh and Traefik each have their own file layout, which may change. So all files below a folder
 are read and matched by content: a leaf with its key by the public key, and with its chain by signatures.
@@ -51,7 +51,7 @@ _MAX_CHAIN_LENGTH = 8
 
 
 class ImportRefused(AcmeManagerError):
-    """The path given to `-import` can't be searched."""
+    """The path given to `--import` can't be searched."""
 
 
 @attrs.frozen(kw_only=True)
@@ -73,7 +73,7 @@ def scan_for_certificates(folder: Path, password: str = "") -> CertificateFileSc
     """Scan a folder recursively, or a single file, for certificates and their keys. Raises ImportRefused."""
     if not (folder.is_dir() or folder.is_file()):
         raise ImportRefused(
-            f"there is no file or directory {folder}: give -import the directory where certbot, lego or acme.sh keeps "
+            f"there is no file or directory {folder}: give --import the directory where certbot, lego or acme.sh keeps "
             "its files, or a PKCS#12 or PEM file with a certificate and its key"
         )
     scan = CertificateFileScan(password)
@@ -81,7 +81,7 @@ def scan_for_certificates(folder: Path, password: str = "") -> CertificateFileSc
     for index, file in enumerate(files):
         if index == _MAX_FILES:
             raise ImportRefused(
-                f"{folder} has more than {_MAX_FILES} files: give -import a directory that contains only certificates"
+                f"{folder} has more than {_MAX_FILES} files: give --import a directory that contains only certificates"
             )
         scan.collect_from_file(file)
     scan.match_keys_and_chains()
@@ -367,7 +367,7 @@ async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, st
     """
     if runner.flags.pull_only:
         return INVALID, (
-            "-import can't be used with -client.pull-only, because a pull-only agent would never renew the imported "
+            "--import can't be used with --client.pull-only, because a pull-only agent would never renew the imported "
             "certificates. Request the certificates on the server instead"
         )
     password = runner.flags.read_password()
@@ -399,7 +399,7 @@ async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, st
             lines += [
                 "These certificates are not configured yet. Add the entries below to the 'certificate' list in "
                 f"{runner.flags.config_path}, replace {_ISSUER_PLACEHOLDER} with an issuer ({choices}), and run "
-                "-import again:",
+                "--import again:",
                 suggested_entries,
             ]
         elif not scan.by_names:

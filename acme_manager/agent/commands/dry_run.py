@@ -10,7 +10,7 @@ _DEFERRED_REVOCATION_REASON = "the replaced version is revoked once the new vers
 
 
 def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
-    """Return the rows that `-dry-run` prints, each with an action, a certificate and a reason."""
+    """Return the rows that `--dry-run` prints, each with an action, a certificate and a reason."""
     common = prepared.context.common
     rows = [
         {"action": str(step.action), "certificate": step.identity, "reason": _describe_step(step, common)}

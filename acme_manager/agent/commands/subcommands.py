@@ -71,10 +71,10 @@ CertificateT = TypeVar("CertificateT", bound=Certificate | CertificateStateEntry
 
 _NOT_INSTALLED_YET = (
     "{} is not installed yet. A running agent service installs it within 30 seconds; "
-    "without the service, run: acme-manager-client -client.once"
+    "without the service, run: acme-manager-client --client.once"
 )
 _PULL_ONLY_ADVICE = (
-    "This host only fetches certificates (-client.pull-only): {} the certificate on its page in the web UI, or see "
+    "This host only fetches certificates (--client.pull-only): {} the certificate on its page in the web UI, or see "
     "'Install or request a certificate' in the agent's manual"
 )
 
@@ -89,7 +89,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
     runner: AgentRunner
 
     async def run(self, command: str, names: Names) -> int:
-        """Run a subcommand from agent/cli/commands.py or, without one, the action of `-import` or `-dry-run`."""
+        """Run a subcommand from agent/cli/commands.py or, without one, the action of `--import` or `--dry-run`."""
         if not command and self._flags.import_from:
             from acme_manager.agent.commands.adopt import run_import_command  # noqa: PLC0415 rarely used
 
@@ -139,7 +139,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         return OK
 
     async def get(self, names: Names) -> int:
-        """Print certificates and chains as PEM. With -json, the output includes the key if the server created it."""
+        """Print certificates and chains as PEM. With --json, the output includes the key if the server created it."""
         async with self._open_server_client() as server_client:
             stored_certificates = [
                 await server_client.fetch_certificate(certificate)
@@ -191,7 +191,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         return INCOMPLETE if problems else OK
 
     async def deliver(self, names: Names) -> int:
-        """Deliver certificates to these destinations now, ignoring any backoff; with -dry-run, only preview."""
+        """Deliver certificates to these destinations now, ignoring any backoff; with --dry-run, only preview."""
         config = self._load_config_or_default()
         unknown_names = [name for name in names if name not in config.destinations]
         if unknown_names:
@@ -356,7 +356,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         """Delete one certificate after confirmation, and return the error; empty on success."""
         if self._flags.pull_only and identity in on_server:
             raise ConfirmationMissing(
-                f"{identity} still exists on the server, and -client.pull-only changes nothing there: delete the "
+                f"{identity} still exists on the server, and --client.pull-only changes nothing there: delete the "
                 "certificate in the web UI first"
             )
         common = executor.context.common
@@ -428,7 +428,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         if self._flags.yes:
             return
         if not sys.stdin.isatty():
-            raise ConfirmationMissing(f"to {action} {identity} without a terminal, add -yes")
+            raise ConfirmationMissing(f"to {action} {identity} without a terminal, add --yes")
         prompt = f"{action.capitalize()} {identity}? To confirm, type {identity}: "
         if input(prompt).strip() != identity:
             raise ConfirmationMissing(f"cancelled: {identity} was not changed")
@@ -539,7 +539,7 @@ async def renew_imported_certificate(runner: AgentRunner, identity: str) -> tupl
             if preflight_errors:
                 raise ImportedRenewalFailed(
                     f"nothing was ordered, because the preflight check failed: {'; '.join(preflight_errors)}. To "
-                    "order anyway, add -yes"
+                    "order anyway, add --yes"
                 )
         steps = [step for step in prepared.steps if step.identity == identity]
         result = await runner.apply_plan(replace(prepared, steps=steps))

@@ -1,4 +1,4 @@
-"""Validates a destination against its entry in the catalogue of targets, for `-config-check` and before a delivery."""
+"""Validates a destination against its entry in the catalogue of targets, for `--config-check` and before a delivery."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ from acme_manager.common.config.schema import SettingError
 
 _KeyWarning = tuple[str, str]  # a key of a section, and the warning about it
 
-_NO_EFFECT_IN_PULL_MODE = "has no effect with -client.pull-only"
+_NO_EFFECT_IN_PULL_MODE = "has no effect with --client.pull-only"
 _IGNORED_IN_PULL_MODE = {
     "cert_days": "set the certificate's lifetime on the server",
     "cert_days_renewal": "set the certificate's 'renewal_days' on the server",
@@ -87,15 +87,15 @@ def find_ineffective_flags(flags: AgentFlags) -> Iterator[str]:
     if flags.tls_skip_verify:
         for name, value in (("tls-pinned-key", flags.tls_pinned_key), ("tls-ca-file", flags.tls_ca_file)):
             if value:
-                yield f"-client.{name} has no effect, and the server is not verified: remove -client.tls-skip-verify"
+                yield f"--client.{name} has no effect, and the server is not verified: remove --client.tls-skip-verify"
     elif flags.tls_pinned_key and flags.tls_ca_file:
-        yield "-client.tls-ca-file has no effect, because -client.tls-pinned-key takes precedence: remove either flag"
+        yield "--client.tls-ca-file has no effect, because --client.tls-pinned-key takes precedence: remove either flag"
     if _list_non_default_keys(flags, ["cleanup_interval"]) and not flags.cleanup_enabled:
-        yield "-client.cleanup-interval has no effect: add -client.cleanup-enabled"
+        yield "--client.cleanup-interval has no effect: add --client.cleanup-enabled"
     if _list_non_default_keys(flags, ["max_deletions"]) and flags.pull_only and not flags.cleanup_enabled:
-        yield f"-client.max-deletions {_NO_EFFECT_IN_PULL_MODE}: to remove unused files, add -client.cleanup-enabled"
+        yield f"--client.max-deletions {_NO_EFFECT_IN_PULL_MODE}: to remove unused files, add --client.cleanup-enabled"
     if flags.tls_cert_file and not flags.listen_address:
-        yield "-server.tls-cert-file has no effect, because /metrics is not served: set -server.listen-address"
+        yield "--server.tls-cert-file has no effect, because /metrics is not served: set --server.listen-address"
 
 
 def warn_about_temporary_folder(common: CommonSection, config_path: Path) -> Iterator[str]:

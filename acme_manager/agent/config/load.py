@@ -87,7 +87,7 @@ _RECENT_CHANGE_SECONDS = 3600.0  # an invalid file that changed this recently pr
 class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's configuration with its warnings, and the SHA-256 of the file in hex.
 
-    `strict_warnings` make `-config-check` fail, although the agent runs with them. `unknown_keys` has the warnings
+    `strict_warnings` make `--config-check` fail, although the agent runs with them. `unknown_keys` has the warnings
     about unknown keys, whose intended settings are missing from the configuration. `ended` is copied from the YAML
     document. If `load_error` is set, the file has become invalid, and this is the last valid configuration.
     """
@@ -141,7 +141,7 @@ def load_agent_config(
             _validate_common_settings(common, vault, path, has_vault_section="vault" in storage)
         )
         if pull and common.certificate_dir is None and not common.certificate_deploy:
-            reader.add_error(("common", "certificate_dir"), "is missing: '-client.pull-only' installs the files there")
+            reader.add_error(("common", "certificate_dir"), "is missing: '--client.pull-only' installs the files there")
         elif common.certificate_dir is None and any(certificate.install for certificate in certificates):
             reader.add_error(("common", "certificate_dir"), "is missing: 'install' entries write their files there")
         _collect_config_warnings(reader, path, common, certificates)

@@ -288,7 +288,7 @@ class AgentConfig:
     installs_all: bool = False  # also install the readable certificates that have no entry
 
     def as_pull_only(self) -> AgentConfig:
-        """Apply `-client.pull-only`: the host installs every entry, and everything else that its token can read."""
+        """Apply `--client.pull-only`: the host installs every entry, and everything else that its token can read."""
         entries = tuple(attrs.evolve(entry, install=entry.identity) for entry in self.certificates)
         return attrs.evolve(self, certificates=entries, installs_all=True)
 

@@ -1,6 +1,6 @@
 """Finds settings in `client-config.yml` that don't work as written.
 
-The agent still runs with these settings, because hosts may depend on that, but `-config-check` rejects most of them.
+The agent still runs with these settings, because hosts may depend on that, but `--config-check` rejects most of them.
 The checks inspect the host, so they block.
 """
 
@@ -55,7 +55,7 @@ EXTENSION_SETTINGS = ("certificate_file_ext", "certificate_keyfile_ext", "certif
 def find_strict_warnings(
     common: CommonSection, certificates: Sequence[ConfiguredCertificate]
 ) -> Iterator[SettingError]:
-    """Yield the configuration warnings that make `-config-check` fail."""
+    """Yield the configuration warnings that make `--config-check` fail."""
     for steps, command in _list_configured_commands(common, certificates):
         if shell_syntax := command.first_shell_syntax:
             yield steps, f"contains {shell_syntax}, {SHELL_SYNTAX_ADVICE}"

@@ -1,4 +1,4 @@
-"""Runs the program of a destination, and checks destinations for `-config-check`."""
+"""Runs the program of a destination, and checks destinations for `--config-check`."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def _translating_plugin_errors() -> Iterator[None]:
 
 
 async def find_unverifiable_destinations(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
-    """Return a `-config-check` error for each destination whose deliveries can't be verified."""
+    """Return a `--config-check` error for each destination whose deliveries can't be verified."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     message = "has no 'check', so deliveries to this destination can't be verified: add 'check: host:port'"
     errors = []
@@ -211,7 +211,7 @@ async def find_unverifiable_destinations(destinations: Mapping[str, Destination]
 
 
 async def find_broken_destination_programs(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
-    """Start the program of each destination, and return a `-config-check` error for each that can't work."""
+    """Start the program of each destination, and return a `--config-check` error for each that can't work."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     programs = [DestinationProgram(destination, runner) for destination in destinations.values()]
     errors = await map_concurrently(

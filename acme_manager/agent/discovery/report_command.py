@@ -17,5 +17,5 @@ async def run_report_command(runner: AgentRunner, connect: OpenServerClient, pat
     if not has_certspotter_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
         raise NotFound("specify files or directories with certificates, or the output of `nmap --script ssl-cert -oX`")
     if runner.flags.dry_run:
-        raise InvalidRequest("-dry-run can't preview certspotter's events: specify files, or remove -dry-run")
+        raise InvalidRequest("--dry-run can't preview certspotter's events: specify files, or remove --dry-run")
     return await run_certspotter_hook(runner, connect)

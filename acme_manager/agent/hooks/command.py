@@ -1,7 +1,7 @@
 """Runs `pre_cmd_run` and `post_cmd_run` commands as argument lists, with a shell only if configured.
 
 A user who writes `a && b` expects a shell. Without one, `a` would get `&&` and `b` as arguments, do half of the work,
-and often succeed. So a command with unquoted shell syntax is rejected by `-config-check`, and is not run.
+and often succeed. So a command with unquoted shell syntax is rejected by `--config-check`, and is not run.
 """
 
 from __future__ import annotations

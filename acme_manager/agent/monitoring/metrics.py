@@ -122,7 +122,7 @@ class AgentMetrics:
         )
         self.config_warnings = gauge(
             "client_config_objections",
-            "Number of invalid settings in the agent's configuration; the agent keeps running, and -config-check "
+            "Number of invalid settings in the agent's configuration; the agent keeps running, and --config-check "
             "lists them",
         )
         self.role = gauge(
@@ -145,7 +145,7 @@ class AgentMetrics:
         self.deletions_held_back = gauge(
             "client_deletions_held_back",
             "Certificates that were removed from the configuration, but that the agent has not deleted yet, for "
-            "example because of -client.max-deletions; `acme-manager-client status` shows why",
+            "example because of --client.max-deletions; `acme-manager-client status` shows why",
         )
         self.served = served_gauges(
             "local_certificate_served",
@@ -247,7 +247,7 @@ async def serve_metrics(flags: AgentFlags, registry: CollectorRegistry, in_fligh
         except (OSError, ValueError, ConfigInvalid) as error:
             _log.error(
                 "the metrics endpoint can't be started and is retried in a few minutes; certificates are installed as "
-                "usual. Check -server.listen-address and the cause in the err field",
+                "usual. Check --server.listen-address and the cause in the err field",
                 address=flags.listen_address,
                 err=str(error),
             )
@@ -266,7 +266,7 @@ def _create_metrics_tls_context(flags: AgentFlags) -> ssl.SSLContext | None:
     try:
         load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
     except UnusableTlsFile as error:
-        flag = "-server.tls-cert-file" if error.path == flags.tls_cert_file else "-server.tls-key-file"
+        flag = "--server.tls-cert-file" if error.path == flags.tls_cert_file else "--server.tls-key-file"
         raise make_setting_error(flag, str(error)) from error
     return context
 

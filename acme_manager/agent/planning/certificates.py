@@ -69,7 +69,7 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
         )
     if server_certificate is None:
         return subject.make_keep_step(
-            "the certificate is not requested, because the agent runs with -client.pull-only: see 'Switch from "
+            "the certificate is not requested, because the agent runs with --client.pull-only: see 'Switch from "
             "pull-only to full mode' in the manual. If the certificate is already on the server, this token can't "
             f"read it. {_GRANT_ADVICE}"
         )
@@ -87,7 +87,7 @@ def _describe_settings_ignored_in_pull_mode(configured: ConfiguredCertificate, s
     """Describe the configured settings that the server's certificate lacks; empty if there is no difference."""
     missing_names = sorted(get_certificate_names(configured) - get_certificate_names(server_certificate))
     if missing_names:
-        advice = "with -client.pull-only, domains must be added on the server, not in the agent's configuration"
+        advice = "with --client.pull-only, domains must be added on the server, not in the agent's configuration"
         return f"but the certificate lacks {format_truncated_name_list(missing_names)}: {advice}"
     different = [
         field
@@ -97,7 +97,7 @@ def _describe_settings_ignored_in_pull_mode(configured: ConfiguredCertificate, s
     ignored = [field for field in different if field not in {"domain", "san", "issuer", "name", "bundle"}]
     if ignored:
         return (
-            f"but {format_truncated_name_list(ignored)} in the configuration is ignored with -client.pull-only: edit "
+            f"but {format_truncated_name_list(ignored)} in the configuration is ignored with --client.pull-only: edit "
             "the certificate on the server"
         )
     return ""

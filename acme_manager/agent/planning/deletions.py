@@ -183,7 +183,7 @@ def format_delete_advice(identity: str, condition: str = "no service on any host
 
 def format_retirement_advice(identity: str) -> str:
     """Return advice with the command that removes the files and the entry of a certificate that the server lacks."""
-    command = f"acme-manager-client delete {shlex.quote(identity)} -remove-entry"
+    command = f"acme-manager-client delete {shlex.quote(identity)} --remove-entry"
     return f"To retire the certificate on this host, run `{command}`"
 
 
@@ -228,7 +228,7 @@ def _enforce_deletion_limit(plan_input: PlanInput, steps: list[PlannedStep]) -> 
     if max_deletions is None or deletion_count <= max_deletions:
         return steps
     explanation = (
-        f"{deletion_count} deletions are due at once, more than -client.max-deletions={max_deletions} allows. "
+        f"{deletion_count} deletions are due at once, more than --client.max-deletions={max_deletions} allows. "
         "Raise that limit, or delete the certificate with `acme-manager-client delete`"
     )
     return [

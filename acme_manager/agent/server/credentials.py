@@ -50,7 +50,7 @@ from acme_manager.domain.text.sanitize import clean_pasted_secret
 _log = structlog.get_logger(__name__)
 TOKEN_CREDENTIAL_NAME = "acme-manager-token"  # the systemd credential with the token (`LoadCredential=`)  # noqa: S105 not a secret
 
-_PINNED_KEY_FLAG = "-client.tls-pinned-key"
+_PINNED_KEY_FLAG = "--client.tls-pinned-key"
 _PINNED_KEY_VARIABLE = "ACME_MANAGER_PINNED_KEY"
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 
@@ -117,7 +117,7 @@ def build_enrollment_connection_settings(
 
 def _resolve_server_urls(flags: AgentFlags, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the servers' URLs. As in the Go original, the variable applies only while the flag has its default."""
-    setting = "-client.manager-url"
+    setting = "--client.manager-url"
     url_list = flags.manager_url
     if url_list == DEFAULT_URL:
         from_environment = environ.get("ACME_MANAGER_URL", "").strip()
@@ -163,15 +163,15 @@ def _resolve_api_token(flags: AgentFlags, environ: Mapping[str, str]) -> tuple[s
     """
     restart_advice = "replace the token there, and restart the agent if it is running"
     if flags.manager_token:
-        token = _parse_token_text("-client.manager-token", "its value", flags.manager_token)
-        return token, f"the token is from -client.manager-token: {restart_advice}"
+        token = _parse_token_text("--client.manager-token", "its value", flags.manager_token)
+        return token, f"the token is from --client.manager-token: {restart_advice}"
     folder = environ.get("CREDENTIALS_DIRECTORY", "")
     credential = Path(folder) / TOKEN_CREDENTIAL_NAME if folder else None
     has_credential = credential is not None and credential.exists()
     # The unit names the file. An agent that may not read it (`User=`), or has another credential, has systemd's copy.
     file = Path(flags.token_file)
     if flags.token_file and (not has_credential or (os.access(file, os.R_OK) and file.stat().st_size > 0)):
-        token = _read_token_file("-client.token-file", file)
+        token = _read_token_file("--client.token-file", file)
         return token, (
             f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it. "
             "If an install command set up this host, run a new command from `acme-manager host add CERTIFICATE` instead"
@@ -184,7 +184,7 @@ def _resolve_api_token(flags: AgentFlags, environ: Mapping[str, str]) -> tuple[s
         )
     if not environ.get("ACME_MANAGER_TOKEN", "").strip():
         raise _build_setting_error(
-            "-client.token-file",
+            "--client.token-file",
             "no token: set this flag to a file, set ACME_MANAGER_TOKEN, or load the systemd credential "
             f"{TOKEN_CREDENTIAL_NAME}",
         )
@@ -236,12 +236,12 @@ def _build_tls_context(flags: AgentFlags, _file_states: tuple[object, ...]) -> s
         return context
     context = _build_verifying_tls_context(flags)
     if bool(flags.client_cert_file) != bool(flags.client_key_file):
-        raise _build_setting_error("-client.tls-cert-file", "must be given together with -client.tls-key-file")
+        raise _build_setting_error("--client.tls-cert-file", "must be given together with --client.tls-key-file")
     if flags.client_cert_file:
         try:
             load_certificate_and_key(context, flags.client_cert_file, flags.client_key_file)
         except UnusableTlsFile as error:
-            flag = "-client.tls-cert-file" if error.path == flags.client_cert_file else "-client.tls-key-file"
+            flag = "--client.tls-cert-file" if error.path == flags.client_cert_file else "--client.tls-key-file"
             raise make_setting_error(flag, str(error)) from None
     return context
 
@@ -256,7 +256,7 @@ def _build_verifying_tls_context(flags: AgentFlags) -> ssl.SSLContext:
     try:
         context = create_client_tls_context(flags.tls_ca_file or None)
     except UnusableTlsFile as error:
-        raise make_setting_error("-client.tls-ca-file", str(error)) from None
+        raise make_setting_error("--client.tls-ca-file", str(error)) from None
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     return context
 

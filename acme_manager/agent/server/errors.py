@@ -26,7 +26,7 @@ from acme_manager.common.util.systemd import format_flag_change_hint
 from acme_manager.domain.text.encoding import parse_json_object_or_none
 
 API_PREFIX = "/api/v1"
-_CHECK_URL_ADVICE = "check that -client.manager-url is the URL of the server's API"
+_CHECK_URL_ADVICE = "check that --client.manager-url is the URL of the server's API"
 
 
 def describe_connection_error(
@@ -62,21 +62,21 @@ def _suggest_connection_remedy(error: httpx.HTTPError, settings: ServerConnectio
             "certificates to that file, and check that their root is in the server's tls.client_ca_file"
         )
     if str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE:
-        return f"; set -client.tls-cert-file and -client.tls-key-file{apply_hint}"
+        return f"; set --client.tls-cert-file and --client.tls-key-file{apply_hint}"
     untrusted = find_certificate_verification_error(error)
     if untrusted is None:
         return ""
     if untrusted.verify_code == PIN_MISMATCH_VERIFY_CODE:
         return (
             "; if a proxy inspects TLS, exempt the server from inspection; if the server has a new key, change "
-            f"-client.tls-pinned-key{apply_hint}"
+            f"--client.tls-pinned-key{apply_hint}"
         )
     return choose_untrusted_certificate_advice(
         untrusted,
-        "; if the server's certificate is self-signed, set -client.tls-pinned-key (for `setup`: -pinned-key) to the "
-        "tls_key value in the server's log; otherwise set -client.tls-ca-file to a file with the certificate of the "
+        "; if the server's certificate is self-signed, set --client.tls-pinned-key (for `setup`: --pinned-key) to the "
+        "tls_key value in the server's log; otherwise set --client.tls-ca-file to a file with the certificate of the "
         f"server's CA{apply_hint}",
-        f"; set -client.manager-url to a host name that the server's certificate covers{apply_hint}",
+        f"; set --client.manager-url to a host name that the server's certificate covers{apply_hint}",
     )
 
 
@@ -104,7 +104,7 @@ def describe_unexpected_response(response: httpx.Response) -> str:
         path = url.partition(API_PREFIX)[2]
         api_has_moved = target.endswith(API_PREFIX + path)
         apply_hint = format_flag_change_hint("acme-manager-client")
-        remedy = f"set -client.manager-url to {target.removesuffix(path)}{apply_hint}" if api_has_moved else advice
+        remedy = f"set --client.manager-url to {target.removesuffix(path)}{apply_hint}" if api_has_moved else advice
         return f"{url} redirects to {target} {status}; {remedy}"
     content_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
     content = (

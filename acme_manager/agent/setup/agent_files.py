@@ -1,4 +1,4 @@
-"""Writes the agent's files for `acme-manager-client setup`, and records the changes for `setup -undo`."""
+"""Writes the agent's files for `acme-manager-client setup`, and records the changes for `setup --undo`."""
 
 from __future__ import annotations
 
@@ -85,8 +85,8 @@ class AgentInstallation:
     destination_logins = ChildPathDescriptor("etc/acme-manager/destinations")  # passwords and host keys; root only
     undo_records = ChildPathDescriptor(
         f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}"
-    )  # for `-undo`; root only, as they contain tokens
-    unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `-retry`
+    )  # for `--undo`; root only, as they contain tokens
+    unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `--retry`
     migrations = ChildPathDescriptor("etc/acme-manager/set-ups/migrations")  # root only, as they contain secrets
 
     @property
@@ -317,7 +317,7 @@ class AgentInstallation:
         return any(not entry.install for entry in self.load_config(pull_only=False).certificates)
 
     def has_pull_only_flag(self) -> bool:
-        """Return True if the service's flags include `-client.pull-only`. Raises Conflict."""
+        """Return True if the service's flags include `--client.pull-only`. Raises Conflict."""
         return any(name == _PULL_FLAG for name, _ in self._read_service_flags())
 
     def _load_common_settings(self) -> CommonSection | None:
@@ -450,7 +450,7 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
 
 @contextmanager
 def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iterator[None]:
-    """Save copies of the files before and after the block, for `setup -undo`. Only root can read the copies.
+    """Save copies of the files before and after the block, for `setup --undo`. Only root can read the copies.
 
     The first record of a migration stays even if no file changes, because its undo also removes the challenge routes.
     """
@@ -582,7 +582,7 @@ def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Pa
 
 
 def _differs_only_by_setup_lines(text: str, copies: Sequence[tuple[str | None, str | None]]) -> bool:
-    """Return True if a text is the oldest copy plus lines that setups added, as after `delete -remove-entry`."""
+    """Return True if a text is the oldest copy plus lines that setups added, as after `delete --remove-entry`."""
     added_lines = Counter[str]()
     for before, after in copies:
         added_lines += Counter((after or "").splitlines()) - Counter((before or "").splitlines())

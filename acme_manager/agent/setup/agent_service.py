@@ -66,7 +66,7 @@ def plan_sandbox_drop_in(places: AgentInstallation, folder: Path) -> Path | None
     properties = read_unit_properties(AGENT_SERVICE, *_HIDDEN_FOLDERS, *_READ_ONLY_SETTINGS)
     for setting, hidden_folders in _HIDDEN_FOLDERS.items():
         if properties.get(setting) in {"yes", "tmpfs"} and any(map(folder.is_relative_to, hidden_folders)):
-            raise Conflict(f"{setting}= hides {folder} from the agent's service: choose another -folder")
+            raise Conflict(f"{setting}= hides {folder} from the agent's service: choose another --folder")
     is_sandboxed = any(properties.get(name, "") not in {"", "no"} for name in _READ_ONLY_SETTINGS)
     return places.path / _DROP_IN_FILE if is_sandboxed else None
 

@@ -41,7 +41,7 @@ _Response = TypeVar("_Response")
 
 
 class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
-    """What `setup -retry` needs in place of the used enrollment token. Contains no secret."""
+    """What `setup --retry` needs in place of the used enrollment token. Contains no secret."""
 
     url: str
     pinned_key: str
@@ -186,6 +186,6 @@ def _read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> Age
     """Return the flags of the agent's service, and add the service's variables to `environ`."""
     files = {"client.config-path": places.config, "client.token-file": places.token}
     words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
-        [f"-client.config-path={places.config}"], environ
+        [f"--client.config-path={places.config}"], environ
     )
     return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)

@@ -21,6 +21,7 @@ def build_reload_hook(server: WebServerDriver) -> str:
     if SYSTEMD_RUNTIME_DIR.is_dir():
         return shlex.join(server.build_reload_command())
     agent_program = Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()  # cron has another PATH
+    # The single dash stays: hooks are compared as text, also by an older agent after a rollback.
     return shlex.join([str(agent_program), "setup", f"-reload={get_web_server_name(server)}"])
 
 

@@ -37,7 +37,7 @@ def require_writable_only_by_root(program: str, paths: Iterable[Path]) -> None:
                 raise WritableByOtherUser(
                     f"{program} was not run, because a user other than root can write {step}, and could become root "
                     f"that way. Run `{fix} {shlex.quote(str(step))}`, and then this command again. To configure the "
-                    "web server yourself instead, end the install command with `sudo sh -s -- -web-server=none`"
+                    "web server yourself instead, end the install command with `sudo sh -s -- --web-server=none`"
                 )
 
 

@@ -35,7 +35,7 @@ _SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 _FIX_FAILED_RELOAD = "keep the service running, and correct the error that made post_cmd_run fail"
 _USE_FILES_IN = "configure it to use the files in"
 _ADD_HOOK = "For renewals, post_cmd_run must reload this service too"
-_FINISH_SETUP = "To finish an install command, run `acme-manager-client setup -retry`"
+_FINISH_SETUP = "To finish an install command, run `acme-manager-client setup --retry`"
 
 
 async def combine_observations_into_result(

@@ -207,7 +207,7 @@ def find_left_out_gaps(identity: str, names: Collection[str]) -> Iterator[Covera
         message = (
             f"no site serves the certificate for {format_truncated_name_list(sorted(names))} since the install command "
             "ran: configure the web server to use the files in certificate_dir. If this host needs no such site, run "
-            "a new install command with -web-server=none"
+            "a new install command with --web-server=none"
         )
         yield CoverageGap(identity, GapKind.UNVERIFIED, message)
 

@@ -14,4 +14,4 @@ CONFIG_TEST_COMMANDS: Mapping[str, Sequence[str]] = {
     "haproxy": ["haproxy", "-c", "-f", str(HAPROXY_CONFIG)],
     "caddy": ["caddy", "validate", "--config", str(CADDY_CONFIG)],
 }
-"""By the value of `setup -web-server`, and by the name of the systemd service."""
+"""By the value of `setup --web-server`, and by the name of the systemd service."""

@@ -25,6 +25,8 @@ from acme_manager.common.portable.suggestions import suggest_name
 
 # These flags preview or limit a deletion, so a command refuses two values. A service may override its unit's values.
 _SAFEGUARD_FLAGS = ("dry-run", "yes", "backup.keep", "backup.keep-for", "backup.replace", "client.max-deletions")
+# The install script, also that of an older server, searches the answer to these words for flags with a single dash.
+_INSTALL_SCRIPT_PROBE = ("setup", "-help")
 _HELP_WIDTH_COLUMNS = 100
 
 
@@ -105,7 +107,10 @@ def parse_command_line(program: CliCommand, words: Sequence[str]) -> ParsedComma
         _reject_unknown_command(invocation)
         wants_help = True
     if wants_help:
-        print(format_help_text(invocation, all_flags=not HELP_ALL_FLAGS.isdisjoint(words)), end="")
+        help_text = format_help_text(invocation, all_flags=not HELP_ALL_FLAGS.isdisjoint(words))
+        if tuple(words) == _INSTALL_SCRIPT_PROBE:
+            help_text = help_text.replace("\n  --", "\n  -")
+        print(help_text, end="")
         raise SystemExit(0)
     _reject_unknown_command(invocation)
     _validate_flags_and_argument_count(invocation)
@@ -123,9 +128,8 @@ def _resolve_subcommands(invocation: ParsedCommandLine) -> ParsedCommandLine:
         candidate = ParsedCommandLine((*invocation.path, command), [*words[:position], *words[position + 1 :]])
         flags = [*invocation.declared_flags, *candidate.declared_flags]
         if find_argument_positions(flags, words)[:1] == [position]:
-            resolved = (
-                candidate  # the last one wins: in `-issuer backup init`, only `init` knows that -issuer has a value
-            )
+            # The last match wins: in `--issuer backup init`, only `init` knows that --issuer has a value.
+            resolved = candidate
     return resolved if resolved is invocation else _resolve_subcommands(resolved)
 
 
@@ -142,7 +146,7 @@ def _reject_unknown_command(invocation: ParsedCommandLine) -> None:
             f"{invocation.title}: unknown command '{word}', did you mean '{invocation.title} {suggestion}'?"
         )
     exit_with_usage_error(
-        f"{invocation.title}: unknown command '{word}'; '{invocation.title} -help' lists the commands"
+        f"{invocation.title}: unknown command '{word}'; '{invocation.title} --help' lists the commands"
     )
 
 
@@ -208,16 +212,14 @@ def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
     if command.commands:
         sections.append(_format_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
     if listed_flags:
-        sections.append(
-            "Flags (before or after the command):\n" + format_flags_help(listed_flags).rstrip()
-        )
+        sections.append("Flags (before or after the command):\n" + format_flags_help(listed_flags).rstrip())
     examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
     sections.append("\n".join(("Examples:", *examples)))
     notes = []
     if command.commands:
-        notes.append(f"Run '{invocation.title} COMMAND -help' for the flags and examples of a command.")
+        notes.append(f"Run '{invocation.title} COMMAND --help' for the flags and examples of a command.")
     if listed_flags and len(listed_flags) < len(declared):
-        notes.append(f"Run '{invocation.title} -help-all' to list all flags.")
+        notes.append(f"Run '{invocation.title} --help-all' to list all flags.")
     if command.manual_page:
         notes.append(f"Manual: {locate_manual_page(command.manual_page)}")
     if notes:

@@ -103,7 +103,7 @@ def _find_adjacent_env_file_flag(flag_values: Mapping[str, str]) -> Iterator[str
     if "config-path" in flag_values and "env-config-path" not in flag_values and not Path(_ENV_FILE_NAME).exists():
         env_file = Path(flag_values["config-path"]).with_name(_ENV_FILE_NAME)
         if os.access(env_file, os.R_OK):
-            yield f"-env-config-path={env_file}"
+            yield f"--env-config-path={env_file}"
 
 
 def _extract_flag_values(arguments: Sequence[str]) -> dict[str, str]:

@@ -135,9 +135,9 @@ def load_environment_with_file(file: str) -> dict[str, str]:
         file_variables = dotenv.parse_dotenv(sys.stdin.read()) if file == "-" else dotenv.read_dotenv(Path(file))
         return {**os.environ, **file_variables}
     except OSError as error:
-        raise make_flag_error("-variables", f"{file} {describe_read_error(error)}") from None
+        raise make_flag_error("--variables", f"{file} {describe_read_error(error)}") from None
     except ValueError as error:
-        raise make_flag_error("-variables", f"{file}: {error}") from None
+        raise make_flag_error("--variables", f"{file}: {error}") from None
 
 
 def choose_message_stream(output_file: Path) -> TextIO:
@@ -163,7 +163,7 @@ class NewKeyFlags(InstallationFlags):
         places = self.installation_paths
         own_files = (places.config, places.env, places.storage_secret_file, *list_referenced_secret_files(places))
         if file.resolve() in {own_file.resolve() for own_file in own_files}:
-            raise make_flag_error("-api-key-file", f"{file} is part of the server's configuration: name another file")
+            raise make_flag_error("--api-key-file", f"{file} is part of the server's configuration: name another file")
         require_replaceable_output(file, API_KEY)
 
 

@@ -6,7 +6,7 @@ import re
 
 from acme_manager.common.errors import make_flag_error
 
-LISTEN_ADDRESS = "-server.listen-address"
+LISTEN_ADDRESS = "--server.listen-address"
 _SERVER_ADDRESS_PATTERN = re.compile(
     r"(?:\[(?P<v6>[0-9a-fA-F:.]+)\]|(?P<host>[^\[\]:\s/,]+)|(?P<bare>[0-9a-fA-F.]*(?::[0-9a-fA-F.]*){2,}))"
     r"(?(bare)|(?::(?P<port>[0-9]{1,5}))?)"

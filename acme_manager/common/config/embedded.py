@@ -96,7 +96,7 @@ class EmbeddedConfig:
     path: Annotated[Path, _parse_absolute_folder] = Path("/var/lib/acme-manager/storage")
     secret_file: Path | None = None  # or the variable, or systemd's credential
     previous_secret_file: Path | None = None  # the old secret, during a rotation
-    # Addresses of all nodes; empty: this one, and those of -ring.join-members.
+    # Addresses of all nodes; empty: this one, and those of --ring.join-members.
     members: Annotated[tuple[str, ...], _parse_member_hosts] = ()
     kubernetes: KubernetesConfig | None = None  # replaces `members` in a StatefulSet
     # Where the other nodes' OpenBaos reach this one's; `port` + 1 is for Raft.

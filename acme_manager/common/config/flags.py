@@ -27,7 +27,7 @@ def _declare_ignored_flag(name: str, default: FlagValue) -> Flag:
 
 
 MEMBERLIST_FLAGS = (
-    _declare_memberlist_flag("nodename", "", "name of this node. Empty: the value of -ring.instance-id."),
+    _declare_memberlist_flag("nodename", "", "name of this node. Empty: the value of --ring.instance-id."),
     _declare_memberlist_flag("randomize-node-name", True, "has no effect; a node always keeps its name."),
     _declare_memberlist_flag(
         "stream-timeout", 2.0, "timeout for a TCP exchange with another node.", low=_MIN_INTERVAL_SECONDS
@@ -181,7 +181,7 @@ class Flags:
     http_read_header_timeout: int = flag(
         "server.http-read-header-timeout",
         10,
-        "Seconds a client may take to send the request headers. 0: same as -server.http-read-timeout.",
+        "Seconds a client may take to send the request headers. 0: same as --server.http-read-timeout.",
         low=0,
     )
     shutdown_delay: float = flag(
@@ -205,19 +205,19 @@ class Flags:
     config_check_lenient: bool = flag(
         "config-check.lenient",
         False,
-        "With -config-check: fail only for errors that stop the server from starting, and warn about the rest.",
+        "With --config-check: fail only for errors that stop the server from starting, and warn about the rest.",
         common=False,
     )
     health: bool = flag(
         "health",
         False,
-        "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Pass the same -server.* "
+        "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Pass the same --server.* "
         "flags as the running server.",
     )
     health_rollout: bool = flag(
         "health.rollout",
         False,
-        "With -health: also require that the node has fully joined its cluster, as /ready/rollout does.",
+        "With --health: also require that the node has fully joined its cluster, as /ready/rollout does.",
         common=False,
     )
     version: bool = flag("version", False, "Print the version, then exit.")
@@ -325,13 +325,13 @@ class Flags:
     cleanup_interval: float = flag(
         "cleanup.interval",
         3600.0,
-        "With -cleanup: how often to check storage for certificates that a renewal has replaced.",
+        "With --cleanup: how often to check storage for certificates that a renewal has replaced.",
         low=_MIN_INTERVAL_SECONDS,
     )
     cleanup_cert_expire_days: int = flag(
         "cleanup.cert-expire-days",
         10,
-        "With -cleanup: revoke and delete an old, already renewed certificate this many days before it expires. "
+        "With --cleanup: revoke and delete an old, already renewed certificate this many days before it expires. "
         "Certificates still in use on a host are kept.",
         low=0,
         high=36500,
@@ -339,12 +339,12 @@ class Flags:
     cleanup_cert_revoke_last_version: bool = flag(
         "cleanup.cert-revoke-last-version",
         False,
-        "With -cleanup: also revoke and delete a current certificate that is about to expire and was not renewed.",
+        "With --cleanup: also revoke and delete a current certificate that is about to expire and was not renewed.",
     )
     cleanup_dry_run: bool = flag(
         "cleanup.dry-run",
         False,
-        "Print which old certificates -cleanup would revoke or delete, and why, then exit.",
+        "Print which old certificates --cleanup would revoke or delete, and why, then exit.",
         common=False,
     )
     audit_keep: float = flag(
@@ -387,7 +387,7 @@ class Flags:
     backup_keep_for: float = flag(
         "backup.keep-for",
         0.0,
-        "With -backup.keep: also keep all backups that are younger than this, such as 720h. Older backups are deleted "
+        "With --backup.keep: also keep all backups that are younger than this, such as 720h. Older backups are deleted "
         "before the new backup is written, to free disk space.",
         low=0,
         high=876_000 * 3600.0,
@@ -396,7 +396,7 @@ class Flags:
     backup_previous_cluster: tuple[str, ...] = flag(
         "backup.previous-cluster",
         (),
-        "With -backup.keep: ID of a cluster whose backups count as this cluster's, and are deleted in turn. 'unknown' "
+        "With --backup.keep: ID of a cluster whose backups count as this cluster's, and are deleted in turn. 'unknown' "
         "selects backups without an ID in their name. Repeat the flag for several clusters.",
         common=False,
     )
@@ -409,7 +409,7 @@ class Flags:
     backup_passphrase_file: str = flag(
         "backup.passphrase-file",
         "",
-        "For restore: file with the passphrase of -backup.identity-file, if the key is encrypted.",
+        "For restore: file with the passphrase of --backup.identity-file, if the key is encrypted.",
         common=False,
     )
     backup_replace: bool = flag(
@@ -423,7 +423,7 @@ class Flags:
     backup_skip_safety_copy: bool = flag(
         "backup.skip-safety-copy",
         False,
-        "For restore with -backup.replace: erase the existing data without saving a copy of it.",
+        "For restore with --backup.replace: erase the existing data without saving a copy of it.",
         common=False,
     )
 
@@ -457,10 +457,10 @@ class Flags:
         "dev", False, "Run in development mode, with local storage and a local test CA. Needs no configuration."
     )
     dev_data: str = flag(
-        "dev.data", "", "With -dev: directory to keep data in. Empty: a temporary directory, deleted on exit."
+        "dev.data", "", "With --dev: directory to keep data in. Empty: a temporary directory, deleted on exit."
     )
     dev_first_certificate: str = flag(
         "dev.first-certificate",
         "demo.example.test",
-        "With -dev: domain to issue a certificate for at startup. Empty: none.",
+        "With --dev: domain to issue a certificate for at startup. Empty: none.",
     )

@@ -250,7 +250,7 @@ class ConfigSources:
     env_path: Path | None
     process: Mapping[str, str] = attrs.field(repr=False)
     allow_unverified_plugins: bool = False
-    key_file: Path | None = None  # of -server.tls-key-file
+    key_file: Path | None = None  # of --server.tls-key-file
 
     @classmethod
     def from_flags(cls, flags: Flags, process: Mapping[str, str]) -> ConfigSources:
@@ -315,13 +315,13 @@ class ConfigSources:
         raise ConfigInvalid(str(self.env_path), [ValidationError(str(self.env_path), reason)])
 
     def _find_env_file_warnings(self, file_variables: dotenv.DotenvVariables | None) -> Iterator[ValidationError]:
-        """Yield the mistakes in the `.env` file that `-config-check` rejects, although a server starts with them."""
+        """Yield the mistakes in the `.env` file that `--config-check` rejects, although a server starts with them."""
         if file_variables is None:
             # The default file beside the configuration may be missing: `init` writes it only if there is a variable.
             default_path = self.config_path.with_name(Flags().env_config_path)
             if self.env_path not in {None, Path(default_path.name), default_path}:
                 yield ValidationError(
-                    str(self.env_path), "does not exist: create the file, or correct -env-config-path"
+                    str(self.env_path), "does not exist: create the file, or correct --env-config-path"
                 )
             return
         for name, undefined in file_variables.undefined_references:

@@ -202,7 +202,7 @@ class CommonConfig:
     rate_limit_window: Duration = 3600.0
     rate_limit_max_requests: Annotated[int, readers.make_integer_reader(1, 10**9)] = 1
     ring_keys: tuple[str, ...] = attrs.field(default=(), repr=False)  # base64, or PLAINTEXT
-    ring_members: tuple[str, ...] = ()  # all nodes, as in -ring.join-members, which takes precedence
+    ring_members: tuple[str, ...] = ()  # all nodes, as in --ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected
     admin_key_downloads: bool = False  # true: administrators can download private keys; `init` writes true

@@ -29,7 +29,7 @@ class Plugin:
 
     name: NonEmptyString
     path: Annotated[Path, readers.read_absolute_path]
-    checksum: Checksum = ""  # SHA-256 in hex; may be empty only with -allow-unverified-plugins
+    checksum: Checksum = ""  # SHA-256 in hex; may be empty only with --allow-unverified-plugins
     # dns: a provider for dns_challenge; hook: run before every order (docs/reference/plugin-protocol.md).
     type: Annotated[str, _read_plugin_type] = DNS
     timeout: Annotated[float, readers.make_seconds_reader(1, 3600)] = 30.0
@@ -108,7 +108,7 @@ def _check_plugin_file(path: Any, checksum: Any, allow_unverified: bool) -> Iter
             "checksum",
             (
                 "is missing: set the SHA-256 of the plugin's file in hex (sha256sum FILE), or start the server with "
-                "-allow-unverified-plugins"
+                "--allow-unverified-plugins"
             ),
         )
     if not isinstance(path, str) or not path or "\0" in path:

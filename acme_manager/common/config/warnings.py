@@ -1,4 +1,4 @@
-"""Configuration warnings: values that `-config-check` rejects, but with which a server still starts, for compatibility.
+"""Configuration warnings: values that `--config-check` rejects, but with which a server starts, for compatibility.
 
 Each is a value that does not do what it seems to do. Other mistakes are errors: see schema.py and load.py. The agent's
 file has further warnings in agent/config/warnings.py, and the server's file in server_warnings.py.

@@ -20,7 +20,7 @@ from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
 from acme_manager.common.util.files import describe_read_error, read_text_file
 from acme_manager.common.util.service_manager import is_in_pod
 
-# the defaults of -config-path and -env-config-path
+# the defaults of --config-path and --env-config-path
 _DEFAULT_CONFIG_PATH = "config.yml"
 _DEFAULT_ENV_PATH = ".env"
 _PACKAGE_CONFIG_DIR = Path("/etc/acme-manager")  # created by the package, and read by its systemd unit
@@ -79,10 +79,10 @@ class ServerInstallationPaths:
     def require_writable(self) -> None:
         """Raise ConfigInvalid unless the configuration directory is writable."""
         if not self.config_dir.is_dir():
-            raise make_flag_error("-config-path", f"the directory {self.config_dir} does not exist; create it first")
+            raise make_flag_error("--config-path", f"the directory {self.config_dir} does not exist; create it first")
         if not os.access(self.config_dir, os.W_OK):
             message = _READ_ONLY_IN_POD_MESSAGE if is_in_pod() else NOT_WRITABLE_MESSAGE
-            raise make_flag_error("-config-path", f"{self.config_dir} {message}")
+            raise make_flag_error("--config-path", f"{self.config_dir} {message}")
 
     def list_systemd_drop_ins(self) -> list[Path]:
         """Return the systemd drop-in files that override the server's unit."""
@@ -139,7 +139,7 @@ class ServerInstallationPaths:
 
     @property
     def _explicit_path_flags(self) -> str:
-        return f" -config-path={quote(str(self.config))} -env-config-path={quote(str(self.env))}"
+        return f" --config-path={quote(str(self.config))} --env-config-path={quote(str(self.env))}"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

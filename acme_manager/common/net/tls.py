@@ -80,7 +80,7 @@ class ReloadingSslContext(ssl.SSLContext):
 
     async def load_roots(self) -> None:
         """Load new or changed roots in a thread. Otherwise the next connection loads them, and blocks for 0.1 s."""
-        import trio  # noqa: PLC0415 imported late, because `-health` loads this module every few seconds
+        import trio  # noqa: PLC0415 imported late, because `--health` loads this module every few seconds
 
         if get_trust_store_fingerprint(*self.files) != self._fingerprint:
             await trio.to_thread.run_sync(self._reload_if_changed, abandon_on_cancel=True)
@@ -118,7 +118,7 @@ class ReloadingSslContext(ssl.SSLContext):
         try:
             context = self._create_context()
         except (OSError, ConfigInvalid) as error:
-            import structlog  # noqa: PLC0415 imported late, because `-health` loads this module every few seconds
+            import structlog  # noqa: PLC0415 imported late, because `--health` loads this module every few seconds
 
             log = structlog.get_logger(__name__)
             log.error(

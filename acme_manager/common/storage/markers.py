@@ -29,7 +29,7 @@ from acme_manager.common.util.service_manager import is_in_pod
 _log = structlog.get_logger(__name__)
 
 MARKER_FOLDER_NAME = "storage-markers"
-START_EMPTY_KEY = "start-empty"  # in the ConfigMap, with the meaning of -storage.start-empty
+START_EMPTY_KEY = "start-empty"  # in the ConfigMap, with the meaning of --storage.start-empty
 FORMAT_KEY = "format"  # in the ConfigMap: CLUSTER_ID:FORMAT, with which the Helm chart rejects a downgrade
 _UNREADABLE_ID = "unknown"
 _CLUSTER_ID = re.compile(r"[0-9A-Za-z]{1,64}")
@@ -102,17 +102,17 @@ class StorageMarkers:
             return (
                 "If a disk is not mounted, or a Vault or node with the data is down, correct that and restart the "
                 "server. If the data is lost, stop the server, and run `acme-manager-server restore FILE`. "
-                "With your own backup key, add `-backup.identity-file=KEY_FILE` "
+                "With your own backup key, add `--backup.identity-file=KEY_FILE` "
                 f"(see {locate_manual_page('operations/disaster-recovery.md')}). To "
                 "give up all certificates, tokens and keys instead, start all nodes with "
-                f"-storage.start-empty={cluster_ids} (for a service, in FLAGS of /etc/default/acme-manager)"
+                f"--storage.start-empty={cluster_ids} (for a service, in FLAGS of /etc/default/acme-manager)"
             )
         restart = "" if self.config_map else ", and then delete the pods"
         return (
             "If a volume, pod or Vault with the data still exists, bring it back. If the data is lost, restore a "
             f"backup (see {locate_manual_page('installation/kubernetes.md')}). To give up all certificates, tokens "
             f'and keys instead, set the Helm value storage.startEmpty to "{cluster_ids}", or the flag '
-            f"-storage.start-empty={cluster_ids}{restart}"
+            f"--storage.start-empty={cluster_ids}{restart}"
         )
 
     async def keep_current(self, get_cluster_id: Callable[[], str], get_data_format: Callable[[], int]) -> None:

@@ -64,7 +64,7 @@ class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CleanupRules(msgspec.Struct, frozen=True, kw_only=True):
-    """The flags `-cleanup.*`, and the configured issuers."""
+    """The flags `--cleanup.*`, and the configured issuers."""
 
     window: timedelta  # how long before its expiry a version is revoked
     last_version: bool  # whether the newest version can be removed as well

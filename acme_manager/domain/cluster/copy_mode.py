@@ -22,7 +22,7 @@ def explain_test_copy_mismatch(*, is_node_test_copy: bool, is_storage_test_copy:
     if is_storage_test_copy:
         return (
             "storage holds a test copy of a backup: set common.test_copy to true. To use the backup in production "
-            "instead, stop the server, and repeat the restore without that setting and with -backup.replace"
+            "instead, stop the server, and repeat the restore without that setting and with --backup.replace"
         )
     return (
         "common.test_copy is set, but storage holds no test copy: restore a backup into empty storage of the copy's "

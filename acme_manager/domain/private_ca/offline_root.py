@@ -76,18 +76,18 @@ def check_dropped_revocations(bundle: str, updated_bundle: str, confirmed: Set[i
             f"the new CRL of {' and '.join(ca_names)} lacks revocations of the current CRL, so services would accept "
             f"the certificates with these serial numbers again: {format_serials(unconfirmed)}. Create the CRL with "
             "the tool and the database that made the current CRL. If these certificates have expired, or are meant "
-            "to be valid again, list their serial numbers in -drop-revocations"
+            "to be valid again, list their serial numbers in --drop-revocations"
         )
     if confirmed - dropped:
         raise InvalidRequest(
             f"the file drops no revocation with these serial numbers: {format_serials(confirmed - dropped)}. Remove "
-            "these numbers from -drop-revocations"
+            "these numbers from --drop-revocations"
         )
     return dropped
 
 
 def format_serials(serials: Set[int]) -> str:
-    """Return serial numbers in the format of `-drop-revocations`."""
+    """Return serial numbers in the format of `--drop-revocations`."""
     return ",".join(f"{serial:02X}" for serial in sorted(serials))
 
 

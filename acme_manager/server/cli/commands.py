@@ -39,7 +39,7 @@ _STORAGE_COMMAND = CliCommand(
             name="status",
             summary="Show the storage nodes and their problems.",
             details="The exit code is 1 if there is a problem.",
-            examples=("", "-json"),
+            examples=("", "--json"),
             flags_class="acme_manager.server.cli.data.storage_status:StatusFlags",
             shown_flags=(*_NODE_FLAGS, "json"),
             manual_page="installation/embedded-storage.md",
@@ -108,7 +108,7 @@ SERVER = CliCommand(
     summary="Run an ACME Manager server, which issues, stores and renews certificates.",
     details="With a command, the program runs that command and exits.",
     arguments="[COMMAND]",
-    examples=("-dev", "init", "-config-check", "-config-path=/etc/acme-manager/config.yml"),
+    examples=("--dev", "init", "--config-check", "--config-path=/etc/acme-manager/config.yml"),
     flags_class="acme_manager.common.config.flags:Flags",
     manual_page="index.md",
     commands=(
@@ -117,7 +117,7 @@ SERVER = CliCommand(
             summary="Create this node's configuration, or change an existing one.",
             details="On a terminal, init asks for every setting that no flag provides. If a configuration exists, "
             "only the settings named by flags change.",
-            examples=("", "-contact=admin@example.com -ca=letsencrypt -challenge=http-01", "-private-ca"),
+            examples=("", "--contact=admin@example.com --ca=letsencrypt --challenge=http-01", "--private-ca"),
             flags_class="acme_manager.server.cli.installation.init_questions:InitFlags",
             manual_page="installation/install.md",
         ),
@@ -147,10 +147,10 @@ SERVER = CliCommand(
             name="api-key",
             summary="Rotate an admin API key on all nodes, or create one.",
             details="PURPOSE selects the key by its 'purpose' in common.api_keys, and is optional if there is only "
-            "one key. The old key stays valid for the time set by -overlap.",
+            "one key. The old key stays valid for the time set by --overlap.",
             arguments="[PURPOSE]",
             max_arguments=1,
-            examples=("", "anna@example.com -new", "-end-old"),
+            examples=("", "anna@example.com --new", "--end-old"),
             flags_class="acme_manager.server.cli.installation.api_key:ApiKeyFlags",
             manual_page="access/tokens.md",
         ),
@@ -171,7 +171,7 @@ SERVER = CliCommand(
             summary="Turn on daily backups, or change their folders and keys.",
             details="Run the command as root on each node with embedded storage. The server restarts if systemd "
             "must give it access to a folder.",
-            examples=("", "-folder=/mnt/nas"),
+            examples=("", "--folder=/mnt/nas"),
             flags_class="acme_manager.server.cli.installation.backup_schedule:BackupScheduleFlags",
             manual_page="operations/backup.md",
         ),
@@ -179,14 +179,14 @@ SERVER = CliCommand(
             name="backup",
             summary="Write an encrypted backup of all data in storage.",
             details="If FILE is a directory, a new file is created in it; - is standard output. With embedded storage, "
-            "the backup has the content and the keys of a daily backup. With -backup.recipient, which Vault "
+            "the backup has the content and the keys of a daily backup. With --backup.recipient, which Vault "
             "requires, the backup does not include config.yml or .env.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
             examples=(
                 "/var/backups",
-                '/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',
+                '/var/backups --backup.recipient="$(age-keygen -y backup-key.txt)"',
             ),
             flags_class=_DRY_RUN_FLAGS_CLASS,
             shown_flags=(
@@ -214,8 +214,8 @@ SERVER = CliCommand(
             max_arguments=1,
             examples=(
                 "backup.age",
-                "backup.age -backup.secret-file=storage.secret -start",
-                "backup.age -backup.identity-file=backup-key.txt",
+                "backup.age --backup.secret-file=storage.secret --start",
+                "backup.age --backup.identity-file=backup-key.txt",
             ),
             flags_class="acme_manager.server.cli.data.storage_flags:RestoreFlags",
             shown_flags=(
@@ -236,7 +236,7 @@ SERVER = CliCommand(
             name="backup-key",
             summary="Print the age private key that is derived from a storage secret.",
             details="The program age and earlier releases need this key to read a backup that the secret opens.",
-            examples=("-backup.secret-file=/etc/acme-manager/storage.secret",),
+            examples=("--backup.secret-file=/etc/acme-manager/storage.secret",),
             flags_class="acme_manager.server.cli.data.backup_keys:BackupKeyFlags",
             manual_page="operations/backup.md",
         ),

@@ -1,4 +1,4 @@
-"""`-dns.list`, `-dns.show` and `-dns.check`: list, describe and test DNS providers."""
+"""`--dns.list`, `--dns.show` and `--dns.check`: list, describe and test DNS providers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _TIER_DESCRIPTIONS = {
 
 
 def print_dns_providers(provider_name: str) -> None:
-    """Print all providers (`-dns.list`), or a `.env` template for the named provider (`-dns.show NAME`).
+    """Print all providers (`--dns.list`), or a `.env` template for the named provider (`--dns.show NAME`).
 
     Needs no configuration. The list includes the providers of extras that are not installed. Raises InvalidRequest for
     an unknown name.
@@ -81,8 +81,8 @@ def find_unavailable_dns_providers(
 ) -> Iterator[tuple[KeyPath, str]]:
     """Yield the configuration path of each provider that is not installed, with installation advice.
 
-    Used by `-config-check`. Invalid variables only cause warnings, because the file may be checked on another host than
-    the server's.
+    Used by `--config-check`. Invalid variables only cause warnings, because the file may be checked on another host
+    than the server's.
     """
     registry = build_dns_provider_registry().with_config(config)
     lookup = DnsLookup(config.dns)
@@ -103,7 +103,7 @@ def find_unavailable_dns_providers(
 async def find_broken_plugins(config: Config) -> Sequence[tuple[KeyPath, str]]:
     """Start each DNS plugin that the server would start, and return the configuration path and error of failures.
 
-    Used by `-config-check`. Hook plugins are inspected but not started, because any call may have side effects.
+    Used by `--config-check`. Hook plugins are inspected but not started, because any call may have side effects.
     """
     registry = build_dns_provider_registry().with_config(config)
     lookup = DnsLookup(config.dns)
@@ -144,7 +144,7 @@ def parse_provider_and_domain(text: str) -> tuple[str, str]:
 async def check_provider(
     config: Config, flags: Flags, provider_and_zone: str, report_step: ProgressPrinter = print
 ) -> None:
-    """Run `-dns.check PROVIDER:ZONE`: create a test record, wait for it, remove it, and report each step.
+    """Run `--dns.check PROVIDER:ZONE`: create a test record, wait for it, remove it, and report each step.
 
     Owner restrictions of credentials are ignored. The record is always removed. Raises InvalidRequest, ConfigInvalid,
     DnsFailed and storage errors.
@@ -187,7 +187,7 @@ def format_provider_table(providers: Iterable[DnsProviderInfo]) -> Iterable[str]
         f"recorded: {_TIER_DESCRIPTIONS[ProviderSupportTier.RECORDED]}."
     )
     yield (
-        f"mapped: {_TIER_DESCRIPTIONS[ProviderSupportTier.MAPPED]}. -dns.show NAME prints a .env template for a "
+        f"mapped: {_TIER_DESCRIPTIONS[ProviderSupportTier.MAPPED]}. --dns.show NAME prints a .env template for a "
         "provider."
     )
     yield from (

@@ -37,7 +37,7 @@ async def open_storage_for_dry_run(config: Config, flags: Flags) -> AsyncIterato
     """Open existing storage. Raises ConfigInvalid if that would force a new cluster, which can't be undone."""
     if flags.ring_force_new_cluster and await must_start_embedded_storage(config):
         raise make_flag_error(
-            "-ring.force-new-cluster",
+            "--ring.force-new-cluster",
             "would remove the other nodes from the storage cluster, so a dry run can't use the flag. Repeat the dry "
             "run without the flag, while the nodes are running",
         )

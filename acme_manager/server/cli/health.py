@@ -1,4 +1,4 @@
-"""`-health`: checks that the running server responds. Containers run it every few seconds, so it imports little."""
+"""`--health`: checks that the running server responds. Containers run it every few seconds, so it imports little."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _CLIENT_CERT_REQUIRED_ALERT = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 
 
 def main() -> int:
-    """Run `acme-manager-server -health` and return its exit code."""
+    """Run `acme-manager-server --health` and return its exit code."""
     return check_server_health(INSTALLED_SERVER.parse_flags_with_defaults(Flags, "acme-manager-server", sys.argv[1:]))
 
 

@@ -225,7 +225,7 @@ def _print_config_warning(warning: ValidationError) -> None:
 
 
 def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> int:
-    """Run `-config-check`: print all errors and configuration warnings, one per line, and return the exit code.
+    """Run `--config-check`: print all errors and configuration warnings, one per line, and return the exit code.
 
     An unknown DNS provider is only a configuration warning, because other issuers may work without it.
     """

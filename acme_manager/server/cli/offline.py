@@ -1,4 +1,4 @@
-"""One-shot commands: `-cleanup.dry-run`, `-account.rollover` and `-notifications.test`.
+"""One-shot commands: `--cleanup.dry-run`, `--account.rollover` and `--notifications.test`.
 
 Each command imports its own dependencies lazily, because together they are a large part of the server.
 """
@@ -86,12 +86,12 @@ async def roll_over(config: Config, flags: Flags, issuer_name: str) -> None:
     acme_names = [configured.name for configured in config.issuers.values() if configured.type == ACME]
     if issuer_name not in acme_names:
         raise make_flag_error(
-            "-account.rollover",
+            "--account.rollover",
             f"must be an ACME issuer, not '{issuer_name}'{format_did_you_mean(issuer_name, acme_names)}",
         )
     registry = CollectorRegistry()
     command = AuditedCommand(
-        f"-account.rollover={issuer_name}", "issuer.roll_over", Ref(kind=ObjectKind.ISSUER, name=issuer_name)
+        f"--account.rollover={issuer_name}", "issuer.roll_over", Ref(kind=ObjectKind.ISSUER, name=issuer_name)
     )
     timeout_error = IssuerUnavailable(
         f"account key rotation at issuer '{issuer_name}' timed out after {_ROLLOVER_TIMEOUT_SECONDS:g} s; run the "

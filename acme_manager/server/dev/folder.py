@@ -73,7 +73,7 @@ class DevDataFolder(msgspec.Struct, frozen=True):
             return PersistedDevState(**json.loads((self.path / _STATE_FILE).read_text()))
         except (OSError, ValueError, TypeError) as error:
             raise DevModeFailed(
-                f"-dev.data: {self.path / _STATE_FILE} can't be read ({error}); restore it or specify another folder"
+                f"--dev.data: {self.path / _STATE_FILE} can't be read ({error}); restore it or specify another folder"
             ) from error
 
     def save_state(self, state: PersistedDevState) -> None:
@@ -83,7 +83,7 @@ class DevDataFolder(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def open_dev_data_folder(requested_path: str) -> AsyncIterator[DevDataFolder]:
-    """Lock the folder given by `-dev.data`. If none is given, create a temporary folder and delete it at the end.
+    """Lock the folder given by `--dev.data`. If none is given, create a temporary folder and delete it at the end.
 
     Raises DevModeFailed if the folder can't be used, or if another server still uses it after eight seconds.
     """
@@ -94,7 +94,7 @@ async def open_dev_data_folder(requested_path: str) -> AsyncIterator[DevDataFold
         try:
             await stack.enter_async_context(lock_storage_folder(path))
         except EmbeddedStorageFailed as error:
-            raise DevModeFailed(f"-dev.data: {error}") from error
+            raise DevModeFailed(f"--dev.data: {error}") from error
         yield DevDataFolder(path, is_persistent=bool(requested_path))
 
 
@@ -107,14 +107,14 @@ def _create_data_folder(requested_path: str) -> Path:
         file_names = {child.name for child in path.iterdir()}
     except OSError as error:
         raise DevModeFailed(
-            f"-dev.data: {path} can't be used as a folder: {error.strerror}; specify a folder that you can write to"
+            f"--dev.data: {path} can't be used as a folder: {error.strerror}; specify a folder that you can write to"
         ) from error
     # A copied folder may lack either file.
     if file_names - {_LOST_AND_FOUND} and not file_names & {
         _LOCK_FILE,
         _STATE_FILE,
     }:
-        raise DevModeFailed(f"-dev.data: {path} contains other files; specify a new or empty folder")
+        raise DevModeFailed(f"--dev.data: {path} contains other files; specify a new or empty folder")
     return path
 
 

@@ -171,7 +171,7 @@ async def _create_tokens_and_print_welcome(
         )
         domain = flags.dev_first_certificate
         if domain:
-            print_and_flush(f"First certificate (-dev.first-certificate={domain}):")
+            print_and_flush(f"First certificate (--dev.first-certificate={domain}):")
             try:
                 with (
                     IssuanceProgressPrinter(domain, sys.stdout) as progress_printer,
@@ -276,7 +276,7 @@ def format_welcome_banner(
     `eab_credentials` belong to a token for example.test, and include the URL of the ACME directory.
     """
     retention_note = (
-        "kept for the next run" if folder.is_persistent else "deleted at the end; use -dev.data=DIR to keep it"
+        "kept for the next run" if folder.is_persistent else "deleted at the end; use --dev.data=DIR to keep it"
     )
     auth_option = f"-H 'Authorization: Bearer {state.bearer}'"
     body = json.dumps({"domain": _SAMPLE_DOMAIN, "issuer": DEV_ISSUER})

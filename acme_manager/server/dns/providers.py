@@ -43,7 +43,7 @@ def suggest_variable_name(name: str, valid_names: Iterable[str], provider: str) 
     matches = difflib.get_close_matches(name, list(valid_names), n=1)
     if matches:
         return f"; did you mean {matches[0]}?"
-    return f"; 'acme-manager-server -dns.show {provider}' lists the valid variables"
+    return f"; 'acme-manager-server --dns.show {provider}' lists the valid variables"
 
 
 class ProviderVariableReader:
@@ -217,7 +217,7 @@ SUPPORT_TIER_LABELS = {
     ProviderSupportTier.MAPPED: "Untested",
     ProviderSupportTier.OWN: "Custom plugin",
 }
-"""The tiers as the web UI and the manual name them. `-dns.list` prints the values, which scripts read."""
+"""The tiers as the web UI and the manual name them. `--dns.list` prints the values, which scripts read."""
 
 _GENERAL_SETTING_PATTERN = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
 

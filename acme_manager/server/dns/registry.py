@@ -166,7 +166,7 @@ class DnsProviderRegistry:
         if matches:
             return f"did you mean '{matches[0]}'?"
         if len(names) > _MAX_LISTED_PROVIDERS:
-            return f"the DNS providers page and 'acme-manager-server -dns.list' list all {len(names)} providers"
+            return f"the DNS providers page and 'acme-manager-server --dns.list' list all {len(names)} providers"
         return f"available providers: {', '.join(sorted(names))}"
 
 

@@ -217,7 +217,7 @@ async def force_single_node_cluster(node: StorageNode) -> None:
         member for member, peer in peers.items() if peer.data_state in {PeerDataState.DATA, PeerDataState.HIDDEN}
     ]:
         raise EmbeddedStorageUnusable(
-            "-ring.force-new-cluster is only for a permanent loss of quorum, but the storage of "
+            "--ring.force-new-cluster is only for a permanent loss of quorum, but the storage of "
             f"{format_name_list(alive)} is still running: start this node without the flag, or stop the other nodes "
             "first"
         )

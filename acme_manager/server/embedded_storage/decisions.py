@@ -42,7 +42,7 @@ class StoragePeer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 UNREACHABLE = StoragePeer()
-_FORCE_NEW_CLUSTER_HINT = "once with -ring.force-new-cluster (for a service, in FLAGS of /etc/default/acme-manager)"
+_FORCE_NEW_CLUSTER_HINT = "once with --ring.force-new-cluster (for a service, in FLAGS of /etc/default/acme-manager)"
 _MAX_CLOCK_SKEW_SECONDS = 30.0  # OpenBao backdates its own certificates by this much
 
 
@@ -104,7 +104,7 @@ def _find_creation_blocker(own_host: str, members: Collection[str], others: Mapp
             return (
                 f"{own_host} lists {format_name_list(members)} as members of the cluster, but {member} lists "
                 f"{format_name_list(peer.members)}: configure the same members on all nodes "
-                "(storage.embedded.members, -ring.join-members or common.ring_members), and restart the nodes that "
+                "(storage.embedded.members, --ring.join-members or common.ring_members), and restart the nodes that "
                 "you change"
             )
     return ""

@@ -111,7 +111,7 @@ class StatefulSet:
             )
         if response.status_code == 404:
             raise self._build_error(
-                "it does not exist. Check that -ring.instance-id is the pod's name, and that "
+                "it does not exist. Check that --ring.instance-id is the pod's name, and that "
                 "storage.embedded.kubernetes.service has the pod's namespace"
             )
         try:

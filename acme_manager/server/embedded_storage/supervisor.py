@@ -121,7 +121,7 @@ class OpenBaoSupervisor:
                 if reason := self._node.problems.get(CLUSTER_COMPONENT):
                     raise EmbeddedStorageFailed(
                         f"{reason}. If you stopped all servers on purpose, repeat this command with "
-                        "-ring.force-new-cluster on the node that was stopped last. Changes that only the other nodes "
+                        "--ring.force-new-cluster on the node that was stopped last. Changes that only the other nodes "
                         "have are then lost. When the command has finished, start that node before the others"
                     )
                 await trio.sleep(_COMMAND_POLL_SECONDS)

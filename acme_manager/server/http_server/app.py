@@ -83,7 +83,7 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_flags(cls, flags: Flags) -> ApiLimits:
-        """Use `-server.http-read-timeout`; 0 means no limit, as in Go."""
+        """Use `--server.http-read-timeout`; 0 means no limit, as in Go."""
         return cls(body_timeout=flags.http_read_timeout or None)
 
 

@@ -56,9 +56,9 @@ class ServerEndpoint(msgspec.Struct, frozen=True):
     @property
     def agent_flags(self) -> Sequence[str]:
         """The flags with which the agent connects."""
-        flags = [f"-client.tls-pinned-key={self.pin}"] if self.pin else []
+        flags = [f"--client.tls-pinned-key={self.pin}"] if self.pin else []
         if self.requires_client_certificate:
-            flags += [f"-client.tls-cert-file={CLIENT_CERT_FILE}", f"-client.tls-key-file={CLIENT_KEY_FILE}"]
+            flags += [f"--client.tls-cert-file={CLIENT_CERT_FILE}", f"--client.tls-key-file={CLIENT_KEY_FILE}"]
         return flags
 
 
@@ -150,7 +150,7 @@ def make_command_unattended(command: str) -> str:
     """
     curl_command, _, shell_arguments = command.rpartition(_PIPE_TO_SHELL)
     download = f"{curl_command} --retry 9 --retry-connrefused"
-    return f"({download} || echo exit 1) | {_SUDO_UNLESS_ROOT} sh{shell_arguments or _SCRIPT_ARGUMENTS} -yes"
+    return f"({download} || echo exit 1) | {_SUDO_UNLESS_ROOT} sh{shell_arguments or _SCRIPT_ARGUMENTS} --yes"
 
 
 def _build_curl_command(path: str) -> str:

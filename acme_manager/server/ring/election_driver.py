@@ -141,7 +141,7 @@ class ElectionDriver:
         if self._transport.has_name_conflict():
             return (
                 f"another node in the cluster already has the name '{self._name}'; give each node a unique "
-                "-ring.instance-id"
+                "--ring.instance-id"
             )
         leader = self._state_machine.get_unreachable_leader(now)
         if leader is not None:

@@ -138,7 +138,7 @@ class Ring(Cluster):
                 "safe only if all other nodes are permanently shut down: stop any that still run",
                 name=self.name,
                 remedy=(
-                    "remove -ring.force-new-cluster from this node's flags now, so that the next start does not "
+                    "remove --ring.force-new-cluster from this node's flags now, so that the next start does not "
                     "force a new cluster again"
                 ),
             )
@@ -701,7 +701,7 @@ def _warn_if_unencrypted_or_loopback(ring: Ring) -> None:
         log = _log.warning if ring.settings.api_url and not address.is_explicit else _log.info
         log(
             "cluster gossip listens on loopback only, so no other host can join; for a multi-node cluster, set "
-            "-ring.instance-addr",
+            "--ring.instance-addr",
             address=ring.address[0],
         )
     elif ring.is_unencrypted_and_reachable:

@@ -1,4 +1,4 @@
-"""Parses and resolves seeds: the addresses of members to join, as in `-ring.join-members`."""
+"""Parses and resolves seeds: the addresses of members to join, as in `--ring.join-members`."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ def parse_seed(text: str) -> Seed:
 
 
 def parse_seeds_from_flags(flags: Flags) -> tuple[Seed, ...]:
-    """Parse `-ring.join-members` and `-ring.memberlist.join`. Raises ConfigInvalid with all errors."""
+    """Parse `--ring.join-members` and `--ring.memberlist.join`. Raises ConfigInvalid with all errors."""
     texts_by_flag: dict[str, Sequence[str]] = {
-        "-ring.join-members": flags.ring_join_members.split(","),
-        "-ring.memberlist.join": flags.ring_memberlist["join"],  # type: ignore[dict-item]
+        "--ring.join-members": flags.ring_join_members.split(","),
+        "--ring.memberlist.join": flags.ring_memberlist["join"],  # type: ignore[dict-item]
     }
     seeds: list[Seed] = []
     errors: list[ValidationError] = []
@@ -149,7 +149,7 @@ class SeedResolver:
         """Log a failed lookup, unless the seed is a guess or its previous lookup failed in the same way."""
         if seed.expected and self._last_errors.get(seed) != message:
             _log.warning(
-                "can't resolve the address of a node to join; check -ring.join-members and DNS",
+                "can't resolve the address of a node to join; check --ring.join-members and DNS",
                 member=str(seed),
                 error=message,
             )

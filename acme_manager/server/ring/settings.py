@@ -162,8 +162,8 @@ def get_node_name(flags: Flags) -> str:
 def resolve_ring_address(flags: Flags) -> RingAddress:
     """Return the addresses from the flags; missing ones are looked up on this host's interfaces.
 
-    A `-ring.memberlist.*` flag that differs from its default overrides `-ring.instance-addr` and `-ring.instance-port`.
-    Raises ConfigInvalid, naming the flag.
+    A `--ring.memberlist.*` flag that differs from its default overrides `--ring.instance-addr` and
+    `--ring.instance-port`. Raises ConfigInvalid, naming the flag.
     """
     memberlist_flags = flags.ring_memberlist
     bind_addresses = cast("Sequence[str]", memberlist_flags["bind-addr"])
@@ -212,7 +212,7 @@ def detect_local_address(interface_names: Sequence[str] = (), same_family_as: st
     if not usable:
         where = f"on interface {' or '.join(interface_names)}" if interface_names else "on this host"
         raise make_flag_error(
-            "-ring.instance-addr",
+            "--ring.instance-addr",
             f"there is no usable address {where}; set one with this flag: an IP address at which the other nodes can "
             "reach this node",
         )
@@ -230,7 +230,7 @@ def list_local_addresses(interface_names: Sequence[str] = ()) -> list[ipaddress.
     if missing:
         available_text = ", ".join(sorted(available_names))
         raise make_flag_error(
-            "-ring.instance-interface-names", f"this host has no interface '{missing[0]}'; it has: {available_text}"
+            "--ring.instance-interface-names", f"this host has no interface '{missing[0]}'; it has: {available_text}"
         )
     return [
         ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0])

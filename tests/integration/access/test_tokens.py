@@ -33,7 +33,7 @@ async def owners(client: httpx.AsyncClient) -> list[str]:
 async def test_returned_secret_works_and_unreturned_secret_is_rolled_back(tmp_path: Path) -> None:
     issuers = {"none": {"ca_dir_url": f"http://127.0.0.1:{free_port()}/dir", "http_challenge": "kvring"}}
     async with openbao(tmp_path) as bao, fault_proxy(bao.url) as proxy:
-        through, flags = attrs.evolve(bao, url=proxy.url), ("-check-token-interval=1s",)
+        through, flags = attrs.evolve(bao, url=proxy.url), ("--check-token-interval=1s",)
         async with (
             node(tmp_path, bao=through, issuers=issuers, vault={"retry_max": 1}, flags=flags) as running,
             running.anonymous(**AS_ADMINISTRATOR) as admin,

@@ -93,6 +93,6 @@ async def test_consul_gets_the_certificate_through_its_api(device: Device) -> No
 
 async def test_proxmox_by_ip_address_needs_the_node(device: Device) -> None:
     env = {"DEPLOY_PROXMOXVE_SERVER": LOOPBACK}
-    assert "-node=NAME" in (await device.deliver("proxmoxve", "upload 200", **env))["error"]
+    assert "--node=NAME" in (await device.deliver("proxmoxve", "upload 200", **env))["error"]
     assert await device.deliver("proxmoxve", "upload 200", **env, DEPLOY_PROXMOXVE_NODE_NAME="pve1") == {}
     assert device.uploads == ["200"]

@@ -54,7 +54,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         agent = agent_of(tmp_path, server.url, server.token)
         entry = {"domain": NAME, "issuer": "ca", "check": f"{ADDRESS}:443"}
         agent.configure(entry, cmd_enabled=True, post_cmd_run=f"{host.folder}/bin/nginx -s reload")
-        imported = await agent.run("-import", str(folder))
+        imported = await agent.run("--import", str(folder))
         assert imported.returncode == 0, imported
         files = [agent.certificates / f"ca/{NAME}.{kind}" for kind in ("crt", "key")]
         await reload_nginx(host, SERVER % ("", *files))

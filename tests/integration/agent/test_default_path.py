@@ -66,7 +66,7 @@ async def test_default_certificate_is_delivered_renewed_and_healthy_after_every_
             await administer("certificate", "request", DOMAIN, "--owner=alice", "--issuer=pebble")
             command = (await administer("host", "add", DOMAIN, "--target=ssh")).stdout.strip()
             answers = [f"--{name}={value}" for name, value in target.flags.items() if name != "target"]
-            installation = await host.enter(command, "-yes", *answers)
+            installation = await host.enter(command, "--yes", *answers)
             assert installation.returncode == 0, installation.stdout
             first_version = target.read_certificate()
 

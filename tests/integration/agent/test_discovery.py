@@ -89,7 +89,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
         agent = agent_of(tmp_path, server.url, server.token)
         agent.configure(look=True)
         with connections() as connected:
-            await agent.once("-client.tls-skip-verify")
+            await agent.once("--client.tls-skip-verify")
         assert connected == {(ADDRESS, 443), (LOOPBACK, URL(server.url).port)}, "nothing else"
         client = await enter(server.anonymous())
         admin = Administrator(client)
@@ -118,9 +118,9 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
             async with server.client() as api:
                 await eventually(has)
                 issued = leaf((await api.get(f"/api/v1/certificate/ca/{name}")).json()).public_bytes(Encoding.DER)
-            done = await host.enter(await admin.line(f"alice/ca/{name}"), "-yes")
+            done = await host.enter(await admin.line(f"alice/ca/{name}"), "--yes")
             assert done.returncode == 0, done.stdout
             assert served_certificate(name) == issued
         await closing_check.run_now()  # the next report has the same host name, and no deployments
-        await agent.once("-client.tls-skip-verify")
+        await agent.once("--client.tls-skip-verify")
         assert "unknown" not in {state for state, _ in (await states()).values()}

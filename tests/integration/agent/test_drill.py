@@ -25,7 +25,7 @@ async def test_drill_measures_until_certificates_are_served_and_matches_independ
         for name in OWNERS:
             agent = agent_of(tmp_path, site.node.url, await site.node.new_token(name))
             hosts.append(await stack.enter_async_context(tended_host(agent, f"{name}.example.test")))
-            services.append(stack.enter_context(agent.serving("-server.listen-address=")))
+            services.append(stack.enter_context(agent.serving("--server.listen-address=")))
 
         async def lines() -> dict[tuple[str, str], str]:
             text = (await client.get("/ui/readiness-csv")).raise_for_status().text.lstrip("\ufeff")

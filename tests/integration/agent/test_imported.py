@@ -53,7 +53,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             cmd_enabled=True,
             post_cmd_run=f"{host.folder}/bin/nginx -s reload",
         )
-        flags = ["-client.pull-only"] if key_holder == "server" else []
+        flags = ["--client.pull-only"] if key_holder == "server" else []
         paths = get_certificate_paths(CommonSection(certificate_dir=agent.certificates), "shop")
         host.site.write_text(
             f"server {{ listen {ADDRESS}:443 ssl; ssl_certificate {paths.certificate}; "
@@ -127,7 +127,7 @@ async def check_chain_renewal(agent, flags, run_command, tmp_path: Path) -> None
     entry = {"name": "ov", "issuer": "imported", "domain": "ov.example.test", "bundle": False}
     agent.configure(*agent.content["certificate"], entry)
     chain_file = get_certificate_paths(CommonSection(certificate_dir=agent.certificates), "ov").chain
-    if "-client.pull-only" not in flags:
+    if "--client.pull-only" not in flags:
         await agent.once()
     else:
         await run_command("csr alice/ov --domain ov.example.test")

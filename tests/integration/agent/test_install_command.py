@@ -38,12 +38,12 @@ async def issue(node: Node, domain: str, **fields: str) -> bytes:
 
 async def check_wildcard_installation(node: Node, host, admin: Administrator, exact: list[bytes]) -> None:
     wildcard = await issue(node, "shop.example.test", san="*.example.test", name="wildcard")
-    done = await host.enter(await admin.line("alice/wildcard"), "-yes")
+    done = await host.enter(await admin.line("alice/wildcard"), "--yes")
     assert done.returncode == 0, done.stdout
     assert done.stdout.count("is not served") == 1, done.stdout  # the check at port 1
     served = [served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")]
     assert served == [*exact, wildcard]
-    done = await host.enter(await admin.line("alice/wildcard"), "-yes", "-replace")
+    done = await host.enter(await admin.line("alice/wildcard"), "--yes", "--replace")
     assert done.returncode == 0, done.stdout
     assert {served_certificate(f"{label}.example.test") for label in ("www", "shop", "any")} == {wildcard}
 
@@ -55,7 +55,7 @@ async def check_left_out_name(node: Node, host, admin: Administrator) -> None:
         f"# Do not edit\n{original}server {{ listen {ADDRESS}:80; server_name {name}; return 200; }}\n"
     )
     issued = await issue(node, name)
-    done = await host.enter(await admin.line(f"alice/pebble/{name}"), "-yes")
+    done = await host.enter(await admin.line(f"alice/pebble/{name}"), "--yes")
     assert done.returncode == 3, done.stdout
 
     async def is_reported() -> bool:
@@ -64,7 +64,7 @@ async def check_left_out_name(node: Node, host, admin: Administrator) -> None:
 
     await eventually(is_reported)
     host.site.write_text(host.site.read_text().removeprefix("# Do not edit\n"))
-    done = await host.enter(f"acme-manager-client setup -retry -yes -root={host.folder}")
+    done = await host.enter(f"acme-manager-client setup --retry --yes --root={host.folder}")
     assert (done.returncode, served_certificate(name)) == (0, issued), done.stdout
 
 
@@ -88,7 +88,7 @@ async def check_return_after_removal(node: Node, host, admin: Administrator, key
             token for token in (await api.get("/api/v1/token")).json() if token.get("purpose", "").startswith("host ")
         ]
         (await api.delete(f"/api/v1/token/{own['id']}")).raise_for_status()
-    done = await host.enter(await admin.line(key), "-yes")
+    done = await host.enter(await admin.line(key), "--yes")
     assert "www.example.test is installed" in done.stdout, done.stdout
     closing_check.allow("alert", about="host add", reason="the new token covers only one of the certificates")
 
@@ -109,18 +109,18 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
         with case("nobody has agreed"):
             unconfirmed = await host.enter(line)
             assert unconfirmed.returncode == 1, unconfirmed.stdout
-            assert "-yes" in unconfirmed.stdout.splitlines()[-1]
+            assert "--yes" in unconfirmed.stdout.splitlines()[-1]
             assert host.site.read_text() == PLAIN
             assert not list((host.folder / "etc/acme-manager").iterdir())
 
-        done = await host.enter(line, "-yes")
+        done = await host.enter(line, "--yes")
         assert (done.returncode, "For renewals, run" in done.stdout) == (0, True), done.stdout
         assert served_certificate("www.example.test") == issued
         await eventually(lambda: admin.sees(key, "installed · serving on :443"))
 
         with case("a second use"):
             before = {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()}
-            again = await host.enter(line, "-yes")
+            again = await host.enter(line, "--yes")
             assert (again.returncode, len(again.stdout.splitlines())) == (1, 1), again.stdout
             assert "was already used at" in again.stdout
             assert {file: file.read_bytes() for file in host.folder.rglob("etc/*/*") if file.is_file()} == before
@@ -130,7 +130,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             config.write_text(f"{config.read_text().rstrip()}\n    check: {ADDRESS}:1\n")
             other = await issue(site.node, "shop.example.test")
             done = await host.enter(
-                await admin.line("alice/pebble/shop.example.test"), "-yes", "-target=web-server", "-web-server=nginx"
+                await admin.line("alice/pebble/shop.example.test"), "--yes", "--target=web-server", "--web-server=nginx"
             )
             assert done.returncode == 0, done.stdout
             summary = done.stdout.partition("also reported these problems")[2]
@@ -140,7 +140,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
                 host.folder / "etc/acme-manager/token"
             ]
 
-        with case("a wildcard leaves the exact names their certificates, unless -replace is set"):
+        with case("a wildcard leaves the exact names their certificates, unless --replace is set"):
             await check_wildcard_installation(site.node, host, admin, [issued, other])
 
         with case("the server shows a name that was left out"):
@@ -148,7 +148,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
 
         with case("only the files"):
             await issue(site.node, "mail.example.test")
-            done = await host.enter(await admin.line("alice/pebble/mail.example.test"), "-web-server=none")
+            done = await host.enter(await admin.line("alice/pebble/mail.example.test"), "--web-server=none")
             assert done.returncode == 0, done.stdout
             assert f"its files: {host.folder}/" in done.stdout
             assert {path.suffix for path in host.folder.rglob("pebble/mail.example.test*")} >= {".pem", ".key"}
@@ -172,7 +172,7 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
         async with first.anonymous() as client:
             admin = Administrator(client)
             await admin.send("login", secret=API_KEY)
-            done = await host.enter(await admin.line(f"alice/pebble/{name}"), "-yes")
+            done = await host.enter(await admin.line(f"alice/pebble/{name}"), "--yes")
         assert done.returncode == 0, done.stdout
         assert served_certificate(name) == issued
 
@@ -191,15 +191,15 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
         with case("a site that has moved is no outage"):
             original = host.site.read_text()
             host.site.write_text(original.replace(":443", ":8443"))
-            assert (await host.enter("acme-manager-client setup -reload=nginx")).returncode == 0
+            assert (await host.enter("acme-manager-client setup --reload=nginx")).returncode == 0
             await eventually(is_plain)
             assert await host.run_agent() == 0
             host.site.write_text(original)
-            assert (await host.enter("acme-manager-client setup -reload=nginx")).returncode == 0
+            assert (await host.enter("acme-manager-client setup --reload=nginx")).returncode == 0
 
         with case("the way back needs no server"):
             host.site.write_text(f"# by hand\n{host.site.read_text()}")
-            done = await host.enter(f"acme-manager-client setup -undo -yes -root={host.folder}")
+            done = await host.enter(f"acme-manager-client setup --undo --yes --root={host.folder}")
             assert "Stop the agent or its cron job" in done.stdout, done.stdout
             assert host.site.read_text() == f"# by hand\n{PLAIN}"
             assert not list((host.folder / "etc").rglob("*.yml"))

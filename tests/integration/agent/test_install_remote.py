@@ -79,14 +79,14 @@ async def open_network(folder: Path) -> AsyncIterator[Network]:
 
 async def install(host: WebHost, line: str, flags: Mapping[str, str], exit_code: int = 0) -> str:
     answers = [f"--{name}={value}" for name, value in flags.items() if value and name != "target"]
-    result = await host.enter(line, "-yes", *answers)
+    result = await host.enter(line, "--yes", *answers)
     assert result.returncode == exit_code, result.stdout
     assert not any(text in result.stdout for text in (PASSWORD, WRONG_PASSWORD, "Traceback")), result.stdout
     return result.stdout
 
 
 async def run_setup(host: WebHost, flags: str, exit_code: int = 0) -> str:
-    return await install(host, f"acme-manager-client setup -root={host.folder} -yes {flags}", {}, exit_code)
+    return await install(host, f"acme-manager-client setup --root={host.folder} --yes {flags}", {}, exit_code)
 
 
 def read_files(host: WebHost, pattern: str = "*") -> Mapping[Path, bytes]:
@@ -124,7 +124,7 @@ async def test_targets_are_set_up_renewed_and_undone(tmp_path: Path) -> None:
                     assert await network.is_current(target)
             for name, host in hosts.items():
                 with case(f"{name}: undo"):
-                    await run_setup(host, "-undo -all")
+                    await run_setup(host, "--undo --all")
                     assert not read_files(host, "etc/**/*")
 
 
@@ -171,14 +171,14 @@ async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> 
                 assert "overwrite each other" in await install(host, line, first.flags, 1)
 
             with case("the device is recognized by the delivered key, which no trusted CA vouches for"):
-                assert "ssh-127.0.0.1-2 keeps its certificate" in await run_setup(host, "-undo")
+                assert "ssh-127.0.0.1-2 keeps its certificate" in await run_setup(host, "--undo")
                 async with network.site.node.anonymous(**AS_ADMINISTRATOR) as api:  # as the output advises
                     (await api.delete("/api/v1/hosts/alice/ssh-127.0.0.1-2")).raise_for_status()
                 await network.renew_with_new_key()
                 assert await host.run_agent() == 0
                 assert [await network.is_current(target) for target in (nas, first, second)] == [True, True, False]
 
-            await run_setup(host, "-undo -all")
+            await run_setup(host, "--undo --all")
             assert not read_files(host, "etc/**/*")
 
 
@@ -186,12 +186,12 @@ async def check_refusals(network: Network, host: WebHost, nas: RemoteTarget, ssh
     before = read_files(host)
     for target in (nas, ssh):
         line = await network.print_command(target)
-        assert "again with -fingerprint=" in await install(host, line, {**target.flags, "fingerprint": ""}, 1)
+        assert "again with --fingerprint=" in await install(host, line, {**target.flags, "fingerprint": ""}, 1)
         assert "login was not sent" in await install(host, line, {**target.flags, "fingerprint": "AB:CD"}, 1)
     assert "must be a host name" in await install(host, line, {**ssh.flags, "address": "https://nas"}, 1)
     without_acmesh = {"variables": write_file(network.folder, f"ACMESH_HOME={network.folder}/missing")}
     assert "git clone" in await install(host, await network.print_command(nas), without_acmesh, 1)
-    assert "rsa2048" in await install(host, line.replace("-target=ssh", "-target=zyxel-gs1900"), {}, 1)
+    assert "rsa2048" in await install(host, line.replace("--target=ssh", "--target=zyxel-gs1900"), {}, 1)
     assert read_files(host) == before
 
 
@@ -208,11 +208,11 @@ async def check_login_without_preview(network: Network, host: WebHost, nas: Remo
     assert "can restart DSM's web services" in output
     assert "were not saved" in output
     assert (list_destinations(host), await is_on_server()) == ([], False)
-    retry = f"-retry -password-file={nas.flags['password-file']}"
-    await run_setup(host, f"{retry} -check=none", exit_code=3)
+    retry = f"--retry --password-file={nas.flags['password-file']}"
+    await run_setup(host, f"{retry} --check=none", exit_code=3)
     fingerprint = nas.get_repeat_flags()["fingerprint"]
     await run_setup(
-        host, f"{retry} -check=127.0.0.1:{nas.flags['port']} -fingerprint={fingerprint} -certificate-name=a"
+        host, f"{retry} --check=127.0.0.1:{nas.flags['port']} --fingerprint={fingerprint} --certificate-name=a"
     )
     assert (await network.is_current(nas), await is_on_server()) == (True, True)
 
@@ -223,7 +223,7 @@ async def check_login_without_preview(network: Network, host: WebHost, nas: Remo
 
 
 async def run_service(host: WebHost, arguments: str, exit_code: int = 0) -> str:
-    return await install(host, f"acme-manager-client service {arguments} -root={host.folder}", {}, exit_code)
+    return await install(host, f"acme-manager-client service {arguments} --root={host.folder}", {}, exit_code)
 
 
 async def install_second_certificate(network: Network, host: WebHost) -> x509.Certificate:
@@ -253,41 +253,41 @@ async def test_web_server_and_destinations_are_changed_and_removed(tmp_path: Pat
                 assert await config_file.read_text() == config
 
             with case("a new password is tested, and the device is recognized by the delivered key"):
-                await run_service(host, f"change nas -yes -password-file={nas.wrong_login['password-file']}", 1)
+                await run_service(host, f"change nas --yes --password-file={nas.wrong_login['password-file']}", 1)
                 assert await config_file.read_text() == config
-                await run_service(host, f"change nas -yes -password-file={nas.flags['password-file']}")
+                await run_service(host, f"change nas --yes --password-file={nas.flags['password-file']}")
 
             with case("a new check needs no delivery"):
                 delivered_file = trio.Path(ssh.flags["key-path"])
                 await delivered_file.unlink()
                 await run_service(
-                    host, f"change ssh -yes -check={ssh.flags['check'].replace('127.0.0.1', 'localhost')}"
+                    host, f"change ssh --yes --check={ssh.flags['check'].replace('127.0.0.1', 'localhost')}"
                 )
                 assert not await delivered_file.exists()
 
             with case("a device switches to another certificate, and back with an undo"):
-                await run_service(host, "change nas -yes -certificate=second")
+                await run_service(host, "change nas --yes --certificate=second")
                 assert x509.load_pem_x509_certificate(nas.read_certificate().encode()) == second
-                await run_setup(host, "-undo")
+                await run_setup(host, "--undo")
                 await host.run_agent()
                 assert await network.is_current(nas)
 
             with case("the web server switches, and the printed step leaves the destinations working"):
-                output = await run_service(host, "change nginx -yes -certificate=second")
+                output = await run_service(host, "change nginx --yes --certificate=second")
                 [step] = re.findall("`sudo acme-manager-client service (.+?)`", output)
-                await run_service(host, f"{step} -yes")
+                await run_service(host, f"{step} --yes")
                 await network.renew_with_new_key()
                 assert await host.run_agent() == 0
                 assert [await network.is_current(target) for target in (nas, ssh)] == [True, True]
                 assert read_served_certificate() == second
 
             with case("the web server goes back to its state before the first setup"):
-                await run_service(host, "remove nginx -yes")
+                await run_service(host, "remove nginx --yes")
                 assert host.site.read_text() == PLAIN
                 assert await host.run_agent() == 0
-                await run_setup(host, "-undo")
+                await run_setup(host, "--undo")
                 assert read_served_certificate() == second
 
-            await run_service(host, "remove nas -yes")
-            await run_setup(host, "-undo -all")
+            await run_service(host, "remove nas --yes")
+            await run_setup(host, "--undo --all")
             assert (read_files(host, "etc/**/*"), host.site.read_text()) == ({}, PLAIN)

@@ -51,9 +51,9 @@ def test_an_ordinary_run_loads_few_libraries_and_needs_none_that_is_not_locked(t
         f"common: {{certificate_deploy: true, certificate_dir: {tmp_path}/certificates, http_client_retry_max: 0}}\n"
         "certificate: [{domain: www.example.test, issuer: ca}]\n"
     )
-    nobody = f"-client.manager-url=http://127.0.0.1:{free_port()}/api/v1"
+    nobody = f"--client.manager-url=http://127.0.0.1:{free_port()}/api/v1"
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(LOCK), "-client.once", nobody],
+        [sys.executable, "-c", PROGRAM, str(LOCK), "--client.once", nobody],
         cwd=tmp_path,
         env={"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "ACME_MANAGER_TOKEN": "dG9rZW4="},
         capture_output=True,

@@ -70,7 +70,7 @@ class Host:
 
     def install(self, target: str, flags: str, *, exit_code: int) -> str:
         command = self.server.create_install_command(target)
-        output = self.machine.run(f"set +e; {command} -yes {flags}; [ $? = {exit_code} ]")
+        output = self.machine.run(f"set +e; {command} --yes {flags}; [ $? = {exit_code} ]")
         assert PASSWORD not in output
         return output
 
@@ -139,11 +139,11 @@ class Case:
 
 
 CASES = {
-    "container": Case("-container=app -owner=4711 -check=localhost:9443", configure_container, ("127.0.0.1:9443",)),
-    "java": Case("-service=shop -keystore-password-file=/root/password", configure_java, ("127.0.0.1:8443",)),
+    "container": Case("--container=app --owner=4711 --check=localhost:9443", configure_container, ("127.0.0.1:9443",)),
+    "java": Case("--service=shop --keystore-password-file=/root/password", configure_java, ("127.0.0.1:8443",)),
     "mail": Case("", configure_mail, ("127.0.0.1:25 -starttls smtp", "127.0.0.1:993")),
     "files": Case(
-        "-folder=/opt/tls -owner=daemon -reload-command='true && systemctl restart plain' -check=localhost:7443",
+        "--folder=/opt/tls --owner=daemon --reload-command='true && systemctl restart plain' --check=localhost:7443",
         configure_files,
         ("127.0.0.1:7443",),
     ),
@@ -154,7 +154,7 @@ def set_up_unconfigured_service(host: Host, target: str) -> None:
     case = CASES[target]
     case.configure(host, host.install(target, case.flags, exit_code=3))
     assert PASSWORD not in host.machine.run("cat /etc/acme-manager/set-ups/unfinished.json")
-    host.machine.expect("acme-manager-client setup -retry -yes", ": served", "renews automatically")
+    host.machine.expect("acme-manager-client setup --retry --yes", ": served", "renews automatically")
 
 
 @pytest.mark.parametrize("alone_first", [(), pytest.param(tuple(CASES), marks=pytest.mark.long)])
@@ -170,13 +170,13 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
         for target in alone_first:
             set_up_unconfigured_service(host, target)
             host.renew_and_expect_handshakes(*CASES[target].endpoints)
-            machine.run("acme-manager-client setup -undo -yes; [ ! -e /etc/acme-manager/token ]")
+            machine.run("acme-manager-client setup --undo --yes; [ ! -e /etc/acme-manager/token ]")
             machine.run("rm -r /var/lib/acme-manager-client")
 
         host.append(f"{DROP_INS}/sandbox.conf", "[Service]\nReadOnlyPaths=/etc/ssl /opt")
         machine.run("systemctl daemon-reload")
         if alone_first:  # so that the first target finds an enrolled host too
-            host.install("files", "-folder=/opt/unused", exit_code=0)
+            host.install("files", "--folder=/opt/unused", exit_code=0)
         for target, case in CASES.items():
             if target in alone_first:
                 assert ": served" in host.install(target, case.flags, exit_code=0)
@@ -188,7 +188,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
         (entry,) = yaml.safe_load(machine.run("cat /etc/acme-manager/client-config.yml"))["certificate"]
         hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
         restart_hooks = [hooks["app"], hooks["shop"]]
-        machine.run(f"acme-manager-client setup -undo -all -yes; [ ! -e {DROP_INS}/exports.conf ]")
+        machine.run(f"acme-manager-client setup --undo --all --yes; [ ! -e {DROP_INS}/exports.conf ]")
 
         machine.run("systemctl stop shop container-app")
         for hook in restart_hooks:

@@ -35,7 +35,7 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         hook_log = agent.folder / "told"
         command = f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'"
         agent.configure(WWW, cmd_enabled=True, post_cmd_run=command)
-        dry = await agent.run("-dry-run", "-json")
+        dry = await agent.run("--dry-run", "--json")
         assert [(step["certificate"], step["action"]) for step in json.loads(dry.stdout)] == [
             ("pebble/www.example.test", "create")
         ]
@@ -80,7 +80,7 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         installed, accepted = agent.certificates / "pebble/www.example.test.crt", tmp_path / "accepted"
         accepted.write_bytes(installed.read_bytes())
         agent.configure({**stronger, "san": "", "rollback": True}, post_cmd_run=f"cmp -s {accepted} {installed}")
-        ran = await agent.run("-client.once")
+        ran = await agent.run("--client.once")
         assert ran.returncode == COMMAND_FAILED
         assert b"rolled back to the previous version: pebble/www.example.test" in ran.stdout
         assert serial(agent) == third
@@ -89,7 +89,7 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         # The replaced certificate is revoked after the command succeeds. Until then, a rollback is possible.
         rolling = {**stronger, "rollback": True}
         agent.configure(rolling, revoke_on_update=True)
-        assert (await agent.run("-client.once")).returncode == COMMAND_FAILED
+        assert (await agent.run("--client.once")).returncode == COMMAND_FAILED
         assert (serial(agent), await site.ca.status(third)) == (third, "Valid")
         agent.configure(rolling, post_cmd_run="true")
         assert (await agent.once(forced=True)).problems == []
@@ -102,20 +102,20 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         revoking = {name: present[name] for name in same} | {"revoke": True}
         assert (await client.put("/api/v1/certificate", json=revoking)).is_success
         agent.configure(rolling, post_cmd_run="false")
-        ran = await agent.run("-client.once")
+        ran = await agent.run("--client.once")
         assert b"not rolled back, because the previous version is revoked" in ran.stdout
         third = serial(agent)
         assert f"{third:x}" == present["serial"].lstrip("0")
 
         # People without an agent.
-        listing = await agent.run("list", "-json")
+        listing = await agent.run("list", "--json")
         assert [certificate["certificate"] for certificate in json.loads(listing.stdout)] == ["pebble/www.example.test"]
         renewed = await agent.run("renew", "www.example.test")
         assert (renewed.returncode, b"renewed" in renewed.stdout) == (0, True), renewed.stderr
         got = await agent.run("get", "pebble/www.example.test")
         assert x509.load_pem_x509_certificates(got.stdout)
         unconfirmed = await agent.run("revoke", "pebble/www.example.test")
-        assert (unconfirmed.returncode, b"-yes" in unconfirmed.stderr) == (1, True)
+        assert (unconfirmed.returncode, b"--yes" in unconfirmed.stderr) == (1, True)
         status = await agent.run("status")
         assert b"outdated" in status.stdout
 
@@ -128,12 +128,12 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         assert serial(agent) == third
 
         # An empty configuration keeps the certificate until it is deleted manually.
-        assert (await agent.once("-client.max-deletions=0")).exit_code == OK
+        assert (await agent.once("--client.max-deletions=0")).exit_code == OK
         assert (await agent.once()).exit_code == INCOMPLETE
         assert serial(agent) == third
         unconfirmed = await agent.run("delete", "www.example.test")
-        assert (unconfirmed.returncode, b"-yes" in unconfirmed.stderr) == (1, True)
-        deleted = await agent.run("delete", "www.example.test", "-yes")
+        assert (unconfirmed.returncode, b"--yes" in unconfirmed.stderr) == (1, True)
+        deleted = await agent.run("delete", "www.example.test", "--yes")
         assert (deleted.returncode, deleted.stdout) == (OK, b"pebble/www.example.test deleted\n"), deleted.stderr
         assert (await agent.once()).problems == []
         files = [path for path in agent.certificates.rglob("*.*") if path.is_file() and ".retained" not in path.parts]
@@ -145,7 +145,7 @@ async def test_service_reacts_to_config_changes_and_signals_and_stops_cleanly(tm
     async with open_site(tmp_path) as site, site.node.client() as client:
         agent, port = agent_of(tmp_path, site.node.url, site.node.token), free_port()
         agent.configure()
-        with agent.serving(f"-server.listen-address=127.0.0.1:{port}", "-client.check-config-interval=1h") as service:
+        with agent.serving(f"--server.listen-address=127.0.0.1:{port}", "--client.check-config-interval=1h") as service:
 
             async def metrics() -> str:
                 return (await client.get(f"http://127.0.0.1:{port}/metrics")).text
@@ -192,10 +192,10 @@ async def test_a_command_that_was_killed_with_its_agent_runs_again(tmp_path: Pat
         agent = agent_of(tmp_path, site.node.url, site.node.token)
         hook_log = agent.folder / "told"
         agent.configure(WWW, cmd_enabled=True, post_cmd_run="sh -c 'kill -9 $PPID'")
-        assert (await agent.run("-client.once")).returncode == -signal.SIGKILL
+        assert (await agent.run("--client.once")).returncode == -signal.SIGKILL
         first = serial(agent)
         agent.configure(WWW, post_cmd_run=f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'")
-        assert (await agent.run("-client.once")).returncode == OK
+        assert (await agent.run("--client.once")).returncode == OK
         assert not hook_log.exists()  # the command may still run, as another agent's
         for _ in range(2):
             assert (await agent.once(forced=True)).exit_code == OK

@@ -64,7 +64,7 @@ def test_relay_is_unprivileged_follows_the_agent_and_listens_only_when_enabled(t
         machine.run(PREPARE)
         machine.run(f"sh /postinst configure 0.4.0; systemctl start {RELAY_SERVICE}-public.socket; {HAS_NO_PORT}")
         with open_machine_server(machine, tmp_path) as server:
-            machine.run(f"{server.create_install_command()} -s -- -yes -web-server=none")
+            machine.run(f"{server.create_install_command()} -s -- --yes --web-server=none")
             machine.run(f"{sys.executable} -c {shlex.quote(ENABLE_RELAY)} || ! journalctl -u {RELAY_SERVICE}")
 
             process = f"/proc/$(systemctl show --value -p MainPID {RELAY_SERVICE})"

@@ -44,7 +44,7 @@ class Scene:
 
     async def run(self, agent: Agent | None = None) -> int:
         """Run the agent once, as a process."""
-        ran = await (agent or self.agent).run("-client.once", f"-client.token-file={self.token_file}")
+        ran = await (agent or self.agent).run("--client.once", f"--client.token-file={self.token_file}")
         return int(ran.returncode)
 
     async def pass_days(self, days: int) -> None:
@@ -119,7 +119,7 @@ async def test_host_keeps_renewing_its_initial_token_for_years(tmp_path: Path) -
         with case("an administrator withdraws it"):
             async with now.node.anonymous(**AS_ADMINISTRATOR) as admin:
                 (await admin.delete(f"/api/v1/token/{now.id}")).raise_for_status()
-            ran = await now.agent.run("-client.once", f"-client.token-file={now.token_file}")
+            ran = await now.agent.run("--client.once", f"--client.token-file={now.token_file}")
             assert f"the token is read from {now.token_file}: write a valid token to that file" in ran.stdout.decode()
         with case("a new one"):
             now.token_file.unlink()
@@ -131,7 +131,11 @@ async def test_a_service_that_can_not_write_its_renewed_token_goes_on_and_writes
     async with scene(tmp_path) as now:
         obstacle = now.agent.certificates / f"{TOKENS_FILE_NAME}.new"
         obstacle.mkdir(parents=True)
-        flags = (f"-client.token-file={now.token_file}", "-server.listen-address=", "-client.check-config-interval=1h")
+        flags = (
+            f"--client.token-file={now.token_file}",
+            "--server.listen-address=",
+            "--client.check-config-interval=1h",
+        )
         with now.agent.serving(*flags) as service:
 
             async def has_run() -> bool:

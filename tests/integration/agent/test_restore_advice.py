@@ -44,7 +44,7 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
             return result.stdout + result.stderr
 
         async def is_up_to_date() -> bool:
-            return (await agent.once("-client.pull-only")).exit_code == OK
+            return (await agent.once("--client.pull-only")).exit_code == OK
 
         def describe_installed(name: str) -> object:
             leaf = x509.load_pem_x509_certificate((agent.certificates / f"{name}.crt").read_bytes())
@@ -63,13 +63,13 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
         before = {name: describe_installed(name) for name in LOST_CHANGES}
 
         await lose_everything_and_restore(site)
-        problems = (await agent.once("-client.pull-only")).problems
+        problems = (await agent.once("--client.pull-only")).problems
         assert len(problems) == len(LOST_CHANGES), problems
         await run_command("cluster review-restore --complete")
         assert "*.api.example.test" in await run_command("certificate renew alice/names --dry-run", check=False)
         unadvised = await site.api.post("/api/v1/certificate/renew", json={"name": "names"})
         unadvised.raise_for_status()
-        problems = (await agent.once("-client.pull-only")).problems
+        problems = (await agent.once("--client.pull-only")).problems
         assert describe_installed("names") == before["names"]
         for line in re.findall(r"`acme-manager ([^`]+)`", "\n".join(problems)):
             await run_command(line)

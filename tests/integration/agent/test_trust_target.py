@@ -42,8 +42,8 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         (tmp_path / "worker.pem").write_text(server.read_api(WORKER)["cert"])
 
         command = server.create_install_command("nginx-mtls", issuer=CLIENT_ISSUER, domain="")
-        machine.run(f"set +e; {command} -yes -reload-command=false; [ $? = 3 ]")
-        output = machine.run("acme-manager-client setup -retry -yes -reload-command=default")
+        machine.run(f"set +e; {command} --yes --reload-command=false; [ $? = 3 ]")
+        output = machine.run("acme-manager-client setup --retry --yes --reload-command=default")
         assert "nginx-clients: installed" in output
         lines = shlex.quote(read_printed_lines(output, "Set this"))
         machine.run(f"echo {lines} >/etc/nginx/clients.conf; systemctl restart nginx; [ {STATUS_CODE} = 200 ]")
@@ -51,7 +51,7 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         with server.node.open_sync_client() as client:
             client.delete(f"/api/v1{WORKER}&revoke=true").raise_for_status()
         machine.run("echo typo >>/etc/nginx/clients.conf")
-        machine.run("acme-manager-client -client.once", fails=True)
+        machine.run("acme-manager-client --client.once", fails=True)
         [host] = server.read_api("/hosts")
         assert host["status"] == "attention"
 
@@ -61,11 +61,11 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         trio.run(eventually, has_alert)
         assert "reload failed" in machine.run("acme-manager-client service list")
 
-        machine.run("sed -i /typo/d /etc/nginx/clients.conf; acme-manager-client -client.once")
+        machine.run("sed -i /typo/d /etc/nginx/clients.conf; acme-manager-client --client.once")
         wait_for_shell_condition(machine, f"[ {STATUS_CODE} = 400 ]")
         assert [host["status"] for host in server.read_api("/hosts")] == ["ok"]
 
-        machine.run("acme-manager-client service change nginx-clients -folder=/etc/moved -yes; ls /etc/moved/crl.pem")
-        assert "installed in /etc/ssl/" in machine.run("acme-manager-client setup -undo -yes")
-        assert "misses new revocations" in machine.run("acme-manager-client service remove nginx-clients -yes")
-        machine.run("acme-manager-client setup -undo -all -yes; [ ! -e /etc/acme-manager/token ]")
+        machine.run("acme-manager-client service change nginx-clients --folder=/etc/moved --yes; ls /etc/moved/crl.pem")
+        assert "installed in /etc/ssl/" in machine.run("acme-manager-client setup --undo --yes")
+        assert "misses new revocations" in machine.run("acme-manager-client service remove nginx-clients --yes")
+        machine.run("acme-manager-client setup --undo --all --yes; [ ! -e /etc/acme-manager/token ]")

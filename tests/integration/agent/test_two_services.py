@@ -50,7 +50,7 @@ class Host:
         await HostEnroller.for_enrolled_host(self.places).create_agent_runner().plan_and_apply(forced=True)
 
     async def run_service_command(self, *arguments: str) -> None:
-        command = ["service", *arguments, "-yes", f"-root={self.places.path}"]
+        command = ["service", *arguments, "--yes", f"--root={self.places.path}"]
         result = await completed(command, folder=self.places.path, env={"PATH": PATH}, program="client")
         assert result.returncode == 0, result
 
@@ -103,7 +103,7 @@ async def stop(host: Host, service: ReloadableService) -> None:
 
 
 async def change(host: Host, service: ReloadableService) -> None:
-    await host.run_service_command("change", service.hook.name, f"-reload-command={service.hook} --changed")
+    await host.run_service_command("change", service.hook.name, f"--reload-command={service.hook} --changed")
     await host.renew()
 
 

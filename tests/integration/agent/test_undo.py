@@ -51,11 +51,11 @@ def test_undo_restores_the_web_server_and_the_agent(
 ) -> None:
     machine.run(f"{PREPARE}systemctl start {service}")
     with open_machine_server(machine, tmp_path) as server:
-        machine.run(f"{server.create_install_command()} -s -- -yes -web-server={name}")
+        machine.run(f"{server.create_install_command()} -s -- --yes --web-server={name}")
         handshake = f"openssl s_client -connect 127.0.0.1:443 -servername {DOMAIN} </dev/null 2>&1"
         machine.expect(handshake, f"CN = {DOMAIN}")
         machine.run(f"systemctl is-active acme-manager-client; echo '# mine' >>/etc/{file}")
-        machine.expect("acme-manager-client setup -undo -yes", "The agent is stopped")
+        machine.expect("acme-manager-client setup --undo --yes", "The agent is stopped")
         machine.expect("systemctl is-active acme-manager-client || true", "inactive")
         machine.run("test ! -e /usr/bin/acme-manager-client")
     machine.expect(f"tail -1 /etc/{file}", "# mine")

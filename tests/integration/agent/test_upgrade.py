@@ -44,10 +44,10 @@ def open_server_with_client_authentication(machine, folder):
     client_tls = ssl.create_default_context(cafile=folder / "root.pem")
     client_tls.load_cert_chain(folder / "client.pem")
     flags = (
-        f"-server.agent-packages={folder}/packages",
-        f"-server.tls-cert-file={folder}/server.pem",
-        f"-server.tls-key-file={folder}/server.key",
-        f"-server.tls-client-ca-file={folder}/root.pem",
+        f"--server.agent-packages={folder}/packages",
+        f"--server.tls-cert-file={folder}/server.pem",
+        f"--server.tls-key-file={folder}/server.key",
+        f"--server.tls-client-ca-file={folder}/root.pem",
     )
     with open_machine_server(machine, folder, client_tls=client_tls, sections={}, flags=flags) as server:
         yield server
@@ -71,12 +71,12 @@ def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
 
         install = server.create_install_command()
         assert install.startswith(CURL)
-        assert f"{DOMAIN} is installed" in machine.run(f"{install} -s -- -yes -web-server=nginx")
+        assert f"{DOMAIN} is installed" in machine.run(f"{install} -s -- --yes --web-server=nginx")
         wait_for_shell_condition(machine, "systemctl is-active acme-manager-client && acme-manager-client status")
         assert "is up to date" in machine.run("acme-manager-client upgrade")
 
         machine.run(OFFER.format("1.10.0"))
-        assert "would be upgraded" in machine.run("acme-manager-client upgrade -dry-run")
+        assert "would be upgraded" in machine.run("acme-manager-client upgrade --dry-run")
         assert installed_version() == "1.9.0"
         assert "upgraded from 1.9.0 to 1.10.0" in machine.run("acme-manager-client upgrade")
         assert installed_version() == "1.10.0"
@@ -84,4 +84,4 @@ def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
         machine.run(OFFER.format("1.10.0+3.gabc123"))
         machine.run(read_upgrade_command_from_page(server))
         assert installed_version() == "1.10.0+3.gabc123"
-        machine.run("acme-manager-client -client.once")
+        machine.run("acme-manager-client --client.once")

@@ -76,9 +76,9 @@ class WebHost:
     async def enter(self, line: str, *flags: str) -> subprocess.CompletedProcess[str]:
         """Run an install command with flags for `setup`, without a terminal."""
         await trio.to_thread.run_sync(closing_check.before_command, line)
-        if "-target=" not in shlex.join([line, *flags]):
-            flags = ("-web-server=nginx", *flags)
-        setup_flags = shlex.join([f"-root={self.folder}", *flags])
+        if "--target=" not in shlex.join([line, *flags]):
+            flags = ("--web-server=nginx", *flags)
+        setup_flags = shlex.join([f"--root={self.folder}", *flags])
         line = re.sub(r"\| sudo sh( -s --)?", lambda _: f"| sh -s -- {setup_flags}", line)
         path = f"{self.folder}/bin:{os.environ['PATH']}"
         environ = {"PATH": path, "PYTHONPATH": str(ROOT), "no_proxy": "*", "SUDO_USER": "admin"}
@@ -102,8 +102,8 @@ class WebHost:
         etc = self.folder / "etc"
         variables = dotenv.read_dotenv(etc / "default/acme-manager-client")
         files = {"config-path": "client-config.yml", "token-file": "token"}
-        flags = [f"-client.{flag}={etc}/acme-manager/{name}" for flag, name in files.items()]
-        command = [f"{self.folder}/bin/acme-manager-client", *variables["FLAGS"].split(), *flags, "-client.once"]
+        flags = [f"--client.{flag}={etc}/acme-manager/{name}" for flag, name in files.items()]
+        command = [f"{self.folder}/bin/acme-manager-client", *variables["FLAGS"].split(), *flags, "--client.once"]
         environ = {"PATH": f"{self.folder}/bin:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), **variables}
         return (await trio.run_process(command, env=environ, check=False)).returncode
 

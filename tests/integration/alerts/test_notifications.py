@@ -71,7 +71,7 @@ async def test_command_sends_a_test_notification_or_reports_the_error(tmp_path: 
         (tmp_path / "config.yml").write_text(yaml.safe_dump({"common": {"notifications": receivers}, **CONFIG}))
 
         async def test(name: str) -> subprocess.CompletedProcess[str]:
-            command = [sys.executable, "-m", "acme_manager", f"-notifications.test={name}"]
+            command = [sys.executable, "-m", "acme_manager", f"--notifications.test={name}"]
             run = partial(
                 subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=90
             )

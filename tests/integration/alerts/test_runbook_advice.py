@@ -252,14 +252,14 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
 
         with case("a value that the server takes, and that does not do what it says"):
             operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
-            message = "configuration is in use, but has a value that -config-check rejects"
+            message = "configuration is in use, but has a value that --config-check rejects"
             async with operator.expect_alert("log", "node", message):
                 operator.edit(lambda config: config["issuer"]["web"].pop("description"))
 
         with case("a setting of an agent without effect"):
             entry = {"issuer": "pebble", "domain": "host.example.test"}
             agent.configure(entry, post_cmd_run="true")
-            assert (await agent.run("-client.once")).returncode == 0
+            assert (await agent.run("--client.once")).returncode == 0
             (host,) = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
             assert "has no effect: commands only run with" in await read_only_alert(
                 get_runbook_entry("undone").format_title(host["name"])
@@ -268,7 +268,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
             assert status.returncode == 0, "as the run"
             assert re.search(r"(?m)^warning: .* commands only run with", status.stderr.decode())
             agent.configure(entry, cmd_enabled=True)
-            assert (await agent.run("-client.once")).returncode == 0
+            assert (await agent.run("--client.once")).returncode == 0
             await read_only_alert("")
             assert (await agent.run("status")).returncode == 0
 

@@ -31,7 +31,7 @@ class Server:
 
     def set_up(self, webhook_url: str) -> None:
         """Start the server. Apart from the receiver, only the test's network is added to the settings of `init`."""
-        self.machine.run_on_terminal("acme-manager-server init -private-ca -ca=none -api-key-file=/srv/key")
+        self.machine.run_on_terminal("acme-manager-server init --private-ca --ca=none --api-key-file=/srv/key")
         self._api_key = self.machine.file("/srv/key").read_text().strip()
         config_file = self.machine.file("/etc/acme-manager/config.yml")
         config = yaml.safe_load(config_file.read_text())

@@ -54,7 +54,7 @@ _WRITES_TIMEOUT_SECONDS = 300.0  # after the last fault, until that many writes 
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
 _AUDIT_TIMEOUT_SECONDS = 90.0  # until former leaders have delivered their entries, and revocations were retried
-_RECONCILE = "-check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
+_RECONCILE = "--check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
 _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
 
 

@@ -27,7 +27,7 @@ def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
 
     async def run(node: Node, *words: str) -> str:
         monkeypatch.setattr("sys.stdin", io.StringIO())
-        files = (f"-config-path={node.folder}/config.yml", f"-env-config-path={node.folder}/.env")
+        files = (f"--config-path={node.folder}/config.yml", f"--env-config-path={node.folder}/.env")
         code = await trio.to_thread.run_sync(server.main, ["api-key", *words, *files])
         captured = capsys.readouterr()
         assert code == 0, captured
@@ -68,7 +68,7 @@ async def first_answer(node: Node, key: str) -> int:
 
 
 async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(tmp_path: Path, run: Run) -> None:
-    async with open_cluster(tmp_path, flags=("-check-config-interval=1s",)) as cluster:
+    async with open_cluster(tmp_path, flags=("--check-config-interval=1s",)) as cluster:
         (first, *others), moved = cluster.nodes, trio.Event()
         files = {node.name: (node.folder / "config.yml").read_text() for node in cluster.nodes}
 
@@ -82,7 +82,7 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
             for node in cluster.nodes:
                 nursery.start_soon(work, node)
             key_file = tmp_path / "key"
-            output = await run(first, f"-api-key-file={key_file}")
+            output = await run(first, f"--api-key-file={key_file}")
             key = key_file.read_text().strip()
             assert key not in output
             for node in cluster.nodes:
@@ -97,9 +97,9 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
             await first.answering()
 
         with case("the old key is ended"):
-            assert "Would revoke the old API key" in await run(first, "-end-old", "-dry-run")
+            assert "Would revoke the old API key" in await run(first, "--end-old", "--dry-run")
             assert await opens(first, API_KEY)
-            await run(first, "-end-old")
+            await run(first, "--end-old")
 
             async def is_refused() -> bool:
                 return not any([await opens(node, API_KEY) for node in cluster.nodes])
@@ -114,7 +114,7 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
             ]
             await others[0].program.stop()
             await others[0].start()
-            newest = re.search(r"^ +(\S{43})$", await run(others[0], "-overlap=0s"), re.MULTILINE)
+            newest = re.search(r"^ +(\S{43})$", await run(others[0], "--overlap=0s"), re.MULTILINE)
             assert newest
 
             async def has_changed() -> bool:

@@ -43,7 +43,7 @@ async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path)
         for node in cluster.nodes:
             assert "written and verified" in await cluster.command(node, "storage", "snapshot", str(snapshot))
         assert "1 of these nodes can fail" in await cluster.command(second, "storage", "status")
-        status = json.loads(await cluster.command(second, "storage", "status", "-json"))
+        status = json.loads(await cluster.command(second, "storage", "status", "--json"))
         assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
         await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * WAIT_TIMEOUT_SECONDS)
         later = await until_written(first)
@@ -158,7 +158,7 @@ async def test_cluster_scales_from_one_to_three_nodes_and_back_under_writes(tmp_
                 await node.program.stop()
                 await cluster.until_away(first, node)
                 if node is others[0]:
-                    forget = ("storage", "forget", node.program.place.address, "-dry-run")
+                    forget = ("storage", "forget", node.program.place.address, "--dry-run")
                     assert "Would remove the voter" in await cluster.command(first, *forget)
                     await cluster.command(first, "storage", "forget", node.program.place.address)
                 else:
@@ -179,7 +179,7 @@ async def test_permanently_lost_majority_is_recovered_by_one_start_with_flag(tmp
         for node in cluster.nodes:
             cluster.power_off(node)
         usual = first.program.argv
-        first.program.argv = (*usual, "-ring.force-new-cluster")
+        first.program.argv = (*usual, "--ring.force-new-cluster")
         first.program.start()
         await until_written(first)
         cluster.power_off(first)
@@ -195,8 +195,8 @@ async def test_permanently_lost_majority_is_recovered_by_one_start_with_flag(tmp
 async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(tmp_path: Path) -> None:
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
-    backup = ("backup", str(tmp_path / "backup"), f"-backup.recipient={key.to_public()}")
-    restore = ("restore", str(tmp_path / "backup"), "-backup.replace", f"-backup.identity-file={tmp_path}/key")
+    backup = ("backup", str(tmp_path / "backup"), f"--backup.recipient={key.to_public()}")
+    restore = ("restore", str(tmp_path / "backup"), "--backup.replace", f"--backup.identity-file={tmp_path}/key")
     async with open_embedded_cluster(tmp_path) as cluster:
         for node in cluster.nodes:
             node.program.start()
@@ -208,7 +208,7 @@ async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(
         with pytest.raises(CommandFailed, match=r"can't be written .*without.* with -ring\.force-new-cluster"):
             await cluster.command(last, *backup)
         for words in (backup, restore):
-            await cluster.command(last, *words, "-ring.force-new-cluster")
+            await cluster.command(last, *words, "--ring.force-new-cluster")
         last.program.start()
         await until_written(last)
         for node in cluster.nodes[:-1]:

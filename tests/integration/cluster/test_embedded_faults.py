@@ -108,7 +108,7 @@ async def test_one_node_recovers_data_after_all_addresses_changed(tmp_path: Path
         for node in cluster.nodes:
             await node.program.stop()
         usual = first.program.argv
-        first.program.argv = (*usual, "-ring.force-new-cluster")
+        first.program.argv = (*usual, "--ring.force-new-cluster")
         for node in cluster.nodes:
             node.program.start()
             await until_written(first)
@@ -131,7 +131,7 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         second.program.start()
         await cluster.until_said("127.0.0.1 belongs to a different storage cluster than 127.0.0.2")
         await second.program.stop()
-        assert "Would move" in await cluster.command(second, "storage", "reset", "-dry-run")
+        assert "Would move" in await cluster.command(second, "storage", "reset", "--dry-run")
         assert "Start the server to rejoin the cluster" in await cluster.command(second, "storage", "reset")
         third.program.start()
         second.program.start()
@@ -158,7 +158,7 @@ async def test_data_migrates_to_vault_and_back(tmp_path: Path) -> None:
         for member in cluster.nodes:
             member.program.start()
         token = await until_written(node, within=90)
-        await cluster.command(node, "backup", str(tmp_path / "there"), f"-backup.recipient={recipient}")
+        await cluster.command(node, "backup", str(tmp_path / "there"), f"--backup.recipient={recipient}")
         for member in cluster.nodes:
             await member.program.stop()
         vault = {
@@ -170,16 +170,16 @@ async def test_data_migrates_to_vault_and_back(tmp_path: Path) -> None:
             "token_prefix": TOKENS,
         }
         embedded = cluster.replace_storage(node, {"vault": vault})
-        await cluster.command(node, "restore", str(tmp_path / "there"), f"-backup.identity-file={key}")
+        await cluster.command(node, "restore", str(tmp_path / "there"), f"--backup.identity-file={key}")
         await node.start()
         assert token in await tokens_shown_by(node)
         later = await until_written(node)
-        await cluster.command(node, "backup", str(tmp_path / "back"), f"-backup.recipient={recipient}")
+        await cluster.command(node, "backup", str(tmp_path / "back"), f"--backup.recipient={recipient}")
         await node.program.stop()
         cluster.replace_storage(node, embedded)
         for member in cluster.nodes:
             cluster.lose_data(member)
-        await cluster.command(node, "restore", str(tmp_path / "back"), f"-backup.identity-file={key}")
+        await cluster.command(node, "restore", str(tmp_path / "back"), f"--backup.identity-file={key}")
         await node.start()
         assert {token, later} <= await tokens_shown_by(node)
         for member in others:

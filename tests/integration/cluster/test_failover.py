@@ -234,12 +234,12 @@ async def the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it(cl
     for node in cluster.nodes:
         node.program.kill()
     usual = last.program.argv
-    last.program.argv = (*usual, "-ring.force-new-cluster")
+    last.program.argv = (*usual, "--ring.force-new-cluster")
     await cluster.start(last, ready=False)
     after = await until_written(last)
     members = await members_told_by(last)
     assert {name for name, shard in members.items() if shard["voter"]} == {last.name}
-    assert "-ring.force-new-cluster" in last.program.log()  # loud
+    assert "--ring.force-new-cluster" in last.program.log()  # loud
     last.program.argv = usual
     await cluster.start(*dead_nodes)
     await cluster.wait_until_formed()

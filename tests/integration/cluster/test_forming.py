@@ -26,7 +26,7 @@ METADATA, EVENTS = "/api/v1/certificate/metadata", "/api/v1/events"
 
 
 async def test_three_nodes_are_one_service(tmp_path: Path) -> None:
-    common, flags = {"audit_key_reads": True, "admin_key_downloads": True}, ("-check-token-interval=500ms",)
+    common, flags = {"audit_key_reads": True, "admin_key_downloads": True}, ("--check-token-interval=500ms",)
     async with open_cluster(tmp_path, common=common, flags=flags, a_day_later=True) as cluster:
         for scenario in (
             a_change_is_seen_on_every_node_whether_asked_for_or_due_or_made_by_hand,

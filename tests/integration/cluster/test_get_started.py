@@ -131,7 +131,7 @@ async def test_empty_cluster_gets_a_wildcard_onto_a_verified_nginx(tmp_path: Pat
         await cluster.start()
         follower, other_follower = cluster.others(await cluster.wait_until_formed())
 
-        installed = await host.enter(await set_up(cluster, follower, tmp_path / "contexts"), "-yes")
+        installed = await host.enter(await set_up(cluster, follower, tmp_path / "contexts"), "--yes")
 
         assert installed.returncode == 0, installed.stdout
         extensions = x509.load_der_x509_certificate(served_certificate(f"www.{ZONE}")).extensions

@@ -20,7 +20,7 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
     async with mailbox() as box:
         brisk = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
         common = {"notifications": box.receivers, **brisk}
-        async with open_cluster(tmp_path, common=common, flags=("-check-issuer-interval=1s",)) as cluster:
+        async with open_cluster(tmp_path, common=common, flags=("--check-issuer-interval=1s",)) as cluster:
             leader = await cluster.wait_for_leader()
 
             async def all_notified() -> bool:

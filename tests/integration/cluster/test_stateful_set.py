@@ -51,7 +51,7 @@ async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, p
                 await trio.sleep(5)
                 assert "is not reachable yet from" in await pods.get_rollout_status(ordinal)
                 address = pods.nodes[ordinal].url.removeprefix("http://")
-                health_check = ("-health", "-health.rollout", f"-server.listen-address={address}")
+                health_check = ("--health", "--health.rollout", f"--server.listen-address={address}")
                 assert (await pods.run_job(*health_check)).returncode == 1
                 pods.update_dns()
                 await pods.wait_until_ready(ordinal)
@@ -90,16 +90,16 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
     (backups := tmp_path / "backups").mkdir()
     for year in (2001, 2002):
         (backups / f"acme-manager-{year}0101T000000Z.age").write_text("old")
-    backup = ("backup", f"-backup.recipient={key.to_public()}")
-    restore = ("restore", f"-backup.identity-file={tmp_path / 'key'}")
+    backup = ("backup", f"--backup.recipient={key.to_public()}")
+    restore = ("restore", f"--backup.identity-file={tmp_path / 'key'}")
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
         token = await pods.nodes[0].new_token()
 
-        assert f"add -backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
-        piped_backup = (await pods.run_job(*backup, "-", f"-backup.from={SERVICE}")).stdout
-        retention = ("-backup.keep=2", "-backup.previous-cluster=unknown")
-        output = await pods.run_job(*backup, str(backups), f"-backup.from={SERVICE}", *retention)
+        assert f"add --backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
+        piped_backup = (await pods.run_job(*backup, "-", f"--backup.from={SERVICE}")).stdout
+        retention = ("--backup.keep=2", "--backup.previous-cluster=unknown")
+        output = await pods.run_job(*backup, str(backups), f"--backup.from={SERVICE}", *retention)
         assert b"tokens: 1" in output.stdout
         assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
         assert b"backups of several clusters" in (await pods.run_job(*restore, str(backups))).stderr
@@ -158,7 +158,7 @@ async def test_storage_recovers_after_most_volumes_are_lost(
         survivor = pods.nodes[1]
 
         async def run_storage_command(*words: str) -> str:
-            flags = [word for word in survivor.program.argv if word.startswith("-ring.")]
+            flags = [word for word in survivor.program.argv if word.startswith("--ring.")]
             result = await completed(["storage", *words, *flags], folder=survivor.folder, env=survivor.program.env)
             return (result.stdout + result.stderr).decode()
 

@@ -16,11 +16,11 @@ async def test_nodes_authenticated_by_ring_key_validate_a_name_and_an_address(tm
     """Their certificate names no address, and no CA has issued it."""
     port = free_port(EVERYWHERE)
     certificate, key = self_signed(tmp_path)
-    tls = f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}"
+    tls = f"--server.tls-cert-file={certificate}", f"--server.tls-key-file={key}"
     common = {"ring_keys": [b64encode(bytes(32)).decode()]}
     async with open_cluster(tmp_path, tls_port=port, start=False, flags=tls, common=common) as cluster:
         for node in cluster.nodes:
-            flag = f"-server.tls-alpn-address={node.program.place.address}:{port}"
+            flag = f"--server.tls-alpn-address={node.program.place.address}:{port}"
             node.program.argv = (*node.program.argv, flag)
         await cluster.start()
         leader = await cluster.wait_until_formed()

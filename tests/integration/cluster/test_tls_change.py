@@ -88,7 +88,7 @@ async def member_urls_reported_by(node: Node) -> set[str]:
 )
 async def test_no_request_fails_while_a_cluster_changes_to_https(tmp_path: Path, common: dict[str, Any]) -> None:
     async with (
-        open_cluster(tmp_path, common=common, flags=("-check-config-interval=400ms",)) as cluster,
+        open_cluster(tmp_path, common=common, flags=("--check-config-interval=400ms",)) as cluster,
         trio.open_nursery() as nursery,
     ):
         plain = {node.name: node.url for node in cluster.nodes}

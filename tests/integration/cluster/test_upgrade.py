@@ -66,13 +66,13 @@ def earlier_release(request, tmp_path):
 
 async def run_agent(agent, source):
     if source == ROOT:
-        done = await agent.run("-client.once")
+        done = await agent.run("--client.once")
         assert done.returncode == 0, (done.stdout + done.stderr).decode()
         return
     environment = agent._environment | {"PYTHONPATH": str(source)}
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         done = await trio.run_process(
-            [*SourceTree("agent", source).agent_command, "-client.once", *agent._flags],
+            [*SourceTree("agent", source).agent_command, "--client.once", *agent._flags],
             env=environment,
             cwd=agent.folder,
             capture_stdout=True,
@@ -194,7 +194,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         for node in cluster.nodes:
             node.program.env = {"PYTHONPATH": str(earlier_release), "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"]}
             # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
-            node.program.argv = (*node.program.argv, "-check-issuer-interval=10s")
+            node.program.argv = (*node.program.argv, "--check-issuer-interval=10s")
             node.program.start()
         first = cluster.nodes[0]
         await cluster.until_whole()

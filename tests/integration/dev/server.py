@@ -1,4 +1,4 @@
-"""Runs `acme-manager-server -dev` as a process, and reads its output."""
+"""Runs `acme-manager-server --dev` as a process, and reads its output."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ async def dev_server(tmp: Path, *options: str, command: bool = False) -> AsyncIt
     reading, writing = os.pipe()
     async with trio.lowlevel.FdStream(reading) as output:
         try:
-            process = start((("-dev", *options)), environ, tmp, writing, command=command)
+            process = start((("--dev", *options)), environ, tmp, writing, command=command)
         finally:
             os.close(writing)
         try:

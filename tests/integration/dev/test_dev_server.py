@@ -1,4 +1,4 @@
-"""Runs `acme-manager-server -dev` as a user does, and checks its output, the commands that it prints, and its exit."""
+"""Runs `acme-manager-server --dev` as a user does, and checks its output, the commands that it prints, and its exit."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ async def test_first_certificate_is_issued_and_printed_and_documented_commands_w
 async def test_data_folder_preserves_state_and_survives_taken_ports(
     tmp_path: Path,
 ) -> None:
-    options = ["-dev.data", str(tmp_path / "data")]
+    options = ["--dev.data", str(tmp_path / "data")]
     async with dev_server(tmp_path / "tmp", *options) as first:
         await first.listen(until=READY)
         issued = await paste(first.curl_lines[0])
         assert await run_for_dev(tmp_path, first.variables, [ONE_OWNER_PAGE])
         assert await first.stop() == 0
-    async with dev_server(tmp_path / "tmp", *options, "-dev.first-certificate=") as second:
+    async with dev_server(tmp_path / "tmp", *options, "--dev.first-certificate=") as second:
         await second.listen(until=READY)
         assert (await paste(first.curl_lines[1]))["cert"] == issued["cert"]
         assert second.curl_lines == first.curl_lines
@@ -81,7 +81,7 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
     async with trio.open_nursery() as nursery:
         for port in ports:
             await nursery.start(partial(trio.serve_tcp, hang_up, port, host="127.0.0.1"))
-        async with dev_server(tmp_path / "tmp", *options, "-dev.first-certificate=late.example.test") as third:
+        async with dev_server(tmp_path / "tmp", *options, "--dev.first-certificate=late.example.test") as third:
             await third.listen(until=READY)
             assert "names    late.example.test" in third.output_text
             assert (await paste(third.curl_lines[1].replace("www.", "demo.")))["domain"] == "demo.example.test"
@@ -112,7 +112,10 @@ async def test_a_signal_during_the_start_cleans_up_too(tmp_path: Path) -> None:
 
 async def test_a_signal_before_it_is_ready_ends_it_quietly(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
-    async with dev_server(tmp_path / "tmp", f"-server.listen-address={address}") as server, httpx.AsyncClient() as asks:
+    async with (
+        dev_server(tmp_path / "tmp", f"--server.listen-address={address}") as server,
+        httpx.AsyncClient() as asks,
+    ):
         with trio.fail_after(TIMEOUT_SECONDS):
             while True:
                 with suppress(httpx.TransportError):
@@ -128,8 +131,8 @@ async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
     tmp_path: Path,
 ) -> None:
     certificate, key = self_signed(tmp_path)
-    flags = (f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}")
-    async with dev_server(tmp_path / "tmp", *flags, "-dev.first-certificate=*.*.example.test") as server:
+    flags = (f"--server.tls-cert-file={certificate}", f"--server.tls-key-file={key}")
+    async with dev_server(tmp_path / "tmp", *flags, "--dev.first-certificate=*.*.example.test") as server:
         await server.listen(until=READY)
         assert "The first certificate was not issued: POST /api/v1/certificate returned 400" in server.output_text
         assert (await paste(server.curl_lines[0]))["domain"] == "www.example.test"

@@ -95,7 +95,7 @@ async def test_credentials_are_selected_by_zone_follow_rotation_and_never_leak(t
                     "ACME_MANAGER_DNS_RESOLVERS": f"{dns.address}:{dns.port}",
                     "ACME_MANAGER_DNS_AUTHORITATIVE_PORT": str(dns.port),
                 },
-                flags=("-log.level=debug",),
+                flags=("--log.level=debug",),
             )
         )
         client = await enter(running.client())

@@ -1,4 +1,4 @@
-"""`-dns.check` with the configuration that a server would have."""
+"""`--dns.check` with the configuration that a server would have."""
 
 from __future__ import annotations
 

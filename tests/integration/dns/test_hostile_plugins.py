@@ -63,7 +63,7 @@ async def test_node_keeps_serving_and_cleans_up_after_hostile_plugins(tmp_path: 
         plugin(tmp_path, body, name, env=env, timeout=timeouts.get(name, 30.0)) for name, body in HOSTILE.items()
     ]
     async with open_site(
-        tmp_path, common={"plugins": list(map(to_plugin_config, plugins))}, flags=("-log.level=debug",)
+        tmp_path, common={"plugins": list(map(to_plugin_config, plugins))}, flags=("--log.level=debug",)
     ) as site:
         answers: dict[str, httpx.Response] = {}
         outlived: set[int] = set()

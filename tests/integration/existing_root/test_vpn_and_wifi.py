@@ -39,7 +39,7 @@ def read_api(machine: Machine, path: str) -> Any:
 
 
 def start_server(machine: Machine) -> None:
-    output = machine.run_on_terminal("acme-manager-server init -no-issuer -api-key-file=/srv/api-key")
+    output = machine.run_on_terminal("acme-manager-server init --no-issuer --api-key-file=/srv/api-key")
     pin = re.findall(r"sha256//[\w+/=]+", output)[0]
     machine.wait_for(f"curl -fsSk {URL}/ready")
     machine.run(f"acme-manager login {URL} --pinned-key {pin} <api-key")
@@ -64,7 +64,7 @@ def install_trust_files(machine: Machine, target: str) -> str:
     """Run a target's install command, and return the printed configuration lines."""
     output = machine.run(f"acme-manager host add --target {target} --issuer {ISSUER} --owner staff")
     command = re.findall("curl .*", output)[0].replace("| sudo ", "| ")
-    return read_printed_lines(machine.run(f"{command} -yes"), "Set this in")
+    return read_printed_lines(machine.run(f"{command} --yes"), "Set this in")
 
 
 def add_new_clients(machine: Machine, *names: str) -> None:

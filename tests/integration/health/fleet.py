@@ -72,13 +72,13 @@ class Host:
         entry = {"name": self.name, "domain": self.domain, "issuer": ISSUER, "formats": ["combined"]}
         hook = f"sh {self.agent.folder}/hook"
         self.agent.configure(entry, verify=True, cmd_enabled=True, post_cmd_run=hook)
-        first_run = await self.agent.run("-client.pull-only", "-client.once")
+        first_run = await self.agent.run("--client.pull-only", "--client.once")
         assert first_run.returncode == 0, first_run
         for service in PORTS:
             self.configure_service(service)
             self.services[service] = await self._start_service(service)
         self.write_hook()
-        flags = ("-client.pull-only", "-client.check-config-interval=4s", "-server.listen-address=")
+        flags = ("--client.pull-only", "--client.check-config-interval=4s", "--server.listen-address=")
         self.agent_process = self.stack.enter_context(self.agent.serving(*flags, environ={QUICK_PRESENCE: "1"}))
 
     async def _start_service(self, service: str) -> Program:

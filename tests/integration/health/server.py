@@ -72,7 +72,7 @@ async def open_server(folder: Path, **node_options: Any) -> AsyncIterator[Server
             vault={"role_id": role.role_id, "secret_id": role.secret_id},
             issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
             common={"notifications": [webhook]},
-            flags=("-check-issuer-interval=10s",),
+            flags=("--check-issuer-interval=10s",),
             **node_options,
         )
         node.program.env = {**node.program.env, QUICK_PRESENCE: "1"}

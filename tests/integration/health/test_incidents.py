@@ -188,7 +188,7 @@ async def restart_agent(site: Site, host: Host) -> None:
 
 
 async def assert_agent_status(host: Host, exit_code: int) -> None:
-    status = await host.agent.run("status", "-client.pull-only", host.name)
+    status = await host.agent.run("status", "--client.pull-only", host.name)
     assert status.returncode == exit_code, status
 
 

@@ -82,7 +82,7 @@ async def install_certificates(
 
 
 async def run_agent_once(agent: Agent) -> None:
-    run = await agent.run("-client.pull-only", "-client.once")
+    run = await agent.run("--client.pull-only", "--client.once")
     assert run.returncode == OK, run
 
 
@@ -150,7 +150,7 @@ async def compare_with_server(server: Server, agent: Agent, faults: Sequence[Fau
 async def compare_with_status_command(agent: Agent, faults: Sequence[Fault]) -> list[str]:
     """Return the disagreements. A command whose probes were incomplete, as on an overloaded machine, is repeated."""
     for _ in range(MAX_RUNS_UNTIL_AGREEMENT):
-        status = await agent.run("status", "-json", "-client.pull-only")
+        status = await agent.run("status", "--json", "--client.pull-only")
         assert status.stdout, status
         shown = {}
         for row in json.loads(status.stdout):
@@ -206,7 +206,7 @@ async def test_status_matches_what_clients_of_every_site_get(
                     faults += observed
                 if round_number == 0:
                     enable_verification(agent, rng.sample(layouts, 2))
-                    flags = ("-client.pull-only", "-client.check-config-interval=2s", "-server.listen-address=")
+                    flags = ("--client.pull-only", "--client.check-config-interval=2s", "--server.listen-address=")
                     stack.enter_context(agent.serving(*flags))
                 found = await compare_with_interfaces(server, agent, faults)
                 disagreements += (f"round {round_number}, {disagreement}" for disagreement in found)

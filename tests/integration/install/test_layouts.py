@@ -55,7 +55,7 @@ pytestmark = [
 AGENT_COMMIT = os.environ.get("TESTS_AGENT_COMMIT", "")
 FEATURE_PATTERN = os.environ.get("TESTS_FEATURES", "")
 OLD_CERTIFICATES = Path("/etc/ssl/sites")
-UNDO_COMMAND = "acme-manager-client setup -undo -all -yes"
+UNDO_COMMAND = "acme-manager-client setup --undo --all --yes"
 BACKOFF_SECONDS = (0, 0.5, 2, 8)  # after a reload, old workers can still accept connections
 
 
@@ -146,7 +146,7 @@ class Trial:
         exit_code, _ = await self._run_command(UNDO_COMMAND)
         if exit_code == FAILURE and loses_valid_certificate(installed, original):
             await self._observe("refused undo", partial(find_changes, installed))
-            exit_code, _ = await self._run_command(f"{UNDO_COMMAND} -force")
+            exit_code, _ = await self._run_command(f"{UNDO_COMMAND} --force")
         if exit_code != SUCCESS and installed != original:  # a failed install may leave nothing to undo
             self.faults.append(f"undo: exit code {exit_code}")
         await self._observe("undo", partial(find_changes, original))

@@ -103,7 +103,7 @@ async def follow_printed_steps(server: Server, host: Host, site: GeneratedSite) 
     installed = await run(host, f"cat {chain_file}")
     assert x509.load_pem_x509_certificates(handshake.encode()) == x509.load_pem_x509_certificates(installed.encode())
     assert f"ALPN protocol: {site.protocol}" in handshake
-    await run(host, "acme-manager-client -client.once")
+    await run(host, "acme-manager-client --client.once")
     await run(host, stop)
 
 

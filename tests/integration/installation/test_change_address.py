@@ -44,7 +44,7 @@ def read_procedure(old_port: str, new_port: str) -> list[str]:
 
 async def run_init_and_reload(server: Node, commands: str) -> None:
     init, reload = commands.splitlines()
-    arguments = [*shlex.split(init)[1:], f"-config-path={server.folder}/config.yml"]
+    arguments = [*shlex.split(init)[1:], f"--config-path={server.folder}/config.yml"]
     result = await completed(arguments, folder=server.folder, env=server.program.env)
     assert (result.returncode, reload) == (0, "systemctl reload acme-manager"), result
     server.program.send(signal.SIGHUP)
@@ -107,7 +107,7 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
         await run(f"acme-manager certificate request {DOMAIN} --name www --issuer {SERVER_ISSUER} --owner web")
         agent = agent_of(tmp_path, server.url, await server.new_token("web"))
         agent.configure({"install": "www"})
-        trust_flag = f"-client.tls-ca-file={root_file}"
+        trust_flag = f"--client.tls-ca-file={root_file}"
 
         async def is_deployed() -> bool:
             leaf = await run("acme-manager certificate download www --part leaf")
@@ -118,7 +118,7 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
             await run_init_and_reload(server, add_name)
             await eventually(partial(is_trusted, f"https://{NEW_HOST}:{old_port}"))
         agent.url = agent_urls.removeprefix("ACME_MANAGER_URL=")
-        with case("steps 2 to 4, with one agent process"), agent.serving(trust_flag, "-server.listen-address="):
+        with case("steps 2 to 4, with one agent process"), agent.serving(trust_flag, "--server.listen-address="):
             await eventually(is_deployed)
             await restart_with_changes(server, settings, flags)
             *_, hosts = [await run(line) for line in log_in.splitlines()]

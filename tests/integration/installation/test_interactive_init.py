@@ -28,10 +28,10 @@ async def test_answers_are_stored_and_the_name_is_used(tmp_path, monkeypatch):
         for function in ("builtins.input", "acme_manager.common.cli.prompts.getpass"):
             monkeypatch.setattr(function, lambda _prompt: answers.pop(0))
         monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
-        flags = [f"-config-path={folder}/config.yml", f"-api-key-file={folder}/key"]
+        flags = [f"--config-path={folder}/config.yml", f"--api-key-file={folder}/key"]
         assert await trio.to_thread.run_sync(init.main, flags) == 0
 
-        ring = ("-ring.instance-id=one", "-ring.instance-addr=127.0.0.1", f"-ring.instance-port={ring_port}")
+        ring = ("--ring.instance-id=one", "--ring.instance-addr=127.0.0.1", f"--ring.instance-port={ring_port}")
         node = node_in(folder, f"127.0.0.1:{api_port}", ring, name="one")
         try:
             await node.start()

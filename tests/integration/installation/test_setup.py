@@ -31,7 +31,7 @@ def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
 
     async def run(folder: Path, command: str, *words: str, typed: str = "") -> str:
         monkeypatch.setattr("sys.stdin", io.StringIO(typed))
-        files = (f"-config-path={folder}/config.yml", f"-env-config-path={folder}/.env")
+        files = (f"--config-path={folder}/config.yml", f"--env-config-path={folder}/.env")
         code = await trio.to_thread.run_sync(server.main, [command, *words, *files])
         output = capsys.readouterr()
         assert code == 0, output
@@ -69,7 +69,7 @@ def test_join_on_existing_server_works_after_the_suggested_command(
 ) -> None:
     for name in ("config.yml", "storage.secret"):
         (tmp_path / name).write_text("of the old server")
-    words = ["join", f"https://{HERE}:1", f"-config-path={tmp_path}/config.yml"]
+    words = ["join", f"https://{HERE}:1", f"--config-path={tmp_path}/config.yml"]
     (tmp_path / "storage").mkdir()
     with (tmp_path / "storage/lock").open("wb") as lock:  # as a running server holds it
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -89,7 +89,7 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
     api, other_api, ring, other_ring = free_ports(4)
 
     def at(folder: Path, name: str, port: int, ring_port: int) -> Node:
-        place = (f"-ring.instance-id={name}", f"-ring.instance-addr={HERE}", f"-ring.instance-port={ring_port}")
+        place = (f"--ring.instance-id={name}", f"--ring.instance-addr={HERE}", f"--ring.instance-port={ring_port}")
         return node_in(folder, f"{HERE}:{port}", place, name=name)
 
     async with (
@@ -128,13 +128,13 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
 
             init_output, output = (
                 output,
-                await run(first, "invite", f"{HERE}:{other_ring}", f"-server={first_node.url}"),
+                await run(first, "invite", f"{HERE}:{other_ring}", f"--server={first_node.url}"),
             )
             code = find_output_line(r"[a-z2-7]{4}(?:-[a-z2-7]{4}){5}", output)
             assert find_output_line("acme-manager-server join .*", output).endswith(first_node.url)
-            join_output = await run(second, "join", first_node.url, "-ring.instance-id=two", typed=f"{code}\n")
-            assert find_output_line("acme-manager-server -config-path=.*", join_output).endswith(
-                " -ring.instance-id=two"
+            join_output = await run(second, "join", first_node.url, "--ring.instance-id=two", typed=f"{code}\n")
+            assert find_output_line("acme-manager-server --config-path=.*", join_output).endswith(
+                " --ring.instance-id=two"
             )
             async with first_node.anonymous() as stranger:  # a second use of the code is refused and audited
                 assert (await stranger.post(f"/api/v1/invitation/{InvitationCode.parse(code).id}")).status_code == 409

@@ -17,13 +17,13 @@ async def back_up(site: MutualTls, **options) -> None:
     identity = x25519.Identity.generate()
     (site.folder / "backup-key.txt").write_text(str(identity))
     await site.cluster.command(
-        site.node, "backup", f"{site.folder}/backup.age", f"-backup.recipient={identity.to_public()}", **options
+        site.node, "backup", f"{site.folder}/backup.age", f"--backup.recipient={identity.to_public()}", **options
     )
 
 
 async def lose_everything_and_restore(site: MutualTls, **options) -> None:
     site.cluster.power_off(site.node)
     site.cluster.lose_data(site.node)
-    key = f"-backup.identity-file={site.folder}/backup-key.txt"
+    key = f"--backup.identity-file={site.folder}/backup-key.txt"
     await site.cluster.command(site.node, "restore", f"{site.folder}/backup.age", key, **options)
     await site.node.start()

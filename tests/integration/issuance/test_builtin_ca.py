@@ -72,7 +72,7 @@ async def sign_intermediate_with_offline_root(cluster, node, folder):
     await cluster.command(node, "storage", "ca-request", str(folder / "ca.csr"))
     await trio.run_process(["bash", "-euc", ROOT], cwd=folder, capture_stderr=True)
     import_signed = ("storage", "ca-signed", str(folder / "signed.pem"))
-    assert "Would import the CRL" in await cluster.command(node, *import_signed, "-dry-run")
+    assert "Would import the CRL" in await cluster.command(node, *import_signed, "--dry-run")
     await cluster.command(node, *import_signed)
 
 

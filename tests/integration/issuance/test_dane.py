@@ -58,7 +58,7 @@ async def test_published_record_survives_renewals_and_a_mismatch_raises_an_alert
 
         async def renew_and_install():
             (await api.post("/api/v1/certificate/renew", json={"name": "mail"})).raise_for_status()
-            assert (await agent.once("-client.pull-only")).exit_code == 0
+            assert (await agent.once("--client.pull-only")).exit_code == 0
 
         async def alerts_become(*titles):
             async def has_them():
@@ -69,15 +69,15 @@ async def test_published_record_survives_renewals_and_a_mismatch_raises_an_alert
             await eventually(has_them)
 
         agent.configure(entry | {"key_renewal": "keep"})
-        await agent.once("-client.pull-only")
-        status = (await agent.run("status", "-client.pull-only")).stdout.decode()
+        await agent.once("--client.pull-only")
+        status = (await agent.run("status", "--client.pull-only")).stdout.decode()
         record = re.search(rf"_25\._tcp\.{DOMAIN}\. IN TLSA (3 1 1 [0-9a-f]{{64}})", status)[1]
         publish(site.dns, record)
         await renew_and_install()
         assert await dane_client_accepts(agent, record)
 
         agent.configure(entry)
-        await agent.once("-client.pull-only")
+        await agent.once("--client.pull-only")
         await alerts_become("The TLSA record will not match the next key of mail")
         await renew_and_install()
         assert not await dane_client_accepts(agent, record)

@@ -49,7 +49,7 @@ def stop_nginx(folder: Path) -> None:
 async def test_tutorial_ends_with_nginx_refusing_the_revoked_certificate(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         [node] = cluster.nodes
-        init = await completed(["init", "-private-ca", "-tls"], folder=node.folder, env={})
+        init = await completed(["init", "--private-ca", "--tls"], folder=node.folder, env={})
         assert init.returncode == 0, init
         await node.start()
         await eventually(lambda: private_ca_is_ready(node))

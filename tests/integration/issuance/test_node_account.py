@@ -23,7 +23,7 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
         assert (folder / "pebble" / "private_key.pem").read_text() == before["private_key"]
 
         program = site.node.program
-        command = [*program.argv, "-account.rollover=pebble"]
+        command = [*program.argv, "--account.rollover=pebble"]
         environ = {"PATH": os.environ["PATH"], **program.env}
         with trio.fail_after(60):
             done = await trio.run_process(

@@ -131,11 +131,11 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     machine.run(read_printed_lines(output, "For Postfix"))
     version = machine.run("dovecot --version")[:3]
     machine.file("/etc/dovecot/local.conf").write_text(read_printed_lines(output, f"Dovecot {version}"))
-    await run_on(machine, re.findall(r"`sudo (acme-manager-client setup -retry)`", output)[0])
+    await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
 
 
 async def undo(machine: Machine) -> None:
-    command = "acme-manager-client setup -undo -yes"
+    command = "acme-manager-client setup --undo --yes"
     if machine.name == "mail":
         refusal = await run_on(machine, f"{command} 2>&1", exit_code=1)
         assert "/etc/dovecot/local.conf" in refusal

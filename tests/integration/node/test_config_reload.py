@@ -67,7 +67,7 @@ class AdminConsole:
 
 @asynccontextmanager
 async def open_admin_console(folder: Path) -> AsyncIterator[AdminConsole]:
-    flags = ("-check-config-interval=1h", "-check-issuer-interval=1h")  # only SIGHUP triggers a reload
+    flags = ("--check-config-interval=1h", "--check-issuer-interval=1h")  # only SIGHUP triggers a reload
     quick = {"http_client_retry_max": 1, "http_client_retry_wait_max": 1}
     async with open_site(folder, flags=flags, common=quick) as site, site.node.client() as client:
         yield AdminConsole(site, client)

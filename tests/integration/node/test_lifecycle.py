@@ -89,8 +89,8 @@ async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, mon
 async def test_port_in_use_fails_startup_with_one_error_line(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         for taken, free in (
-            ("-ring.instance-port", "-server.listen-address=127.0.0.1:0"),
-            ("-server.listen-address", "-ring.instance-port=0"),
+            ("--ring.instance-port", "--server.listen-address=127.0.0.1:0"),
+            ("--server.listen-address", "--ring.instance-port=0"),
         ):
             with case(taken), socket.create_server((LOOPBACK, 0)) as other:
                 port = other.getsockname()[1]

@@ -42,7 +42,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await delete(node, "deleted")
             renewed = await issue(site, "first", "/renew")
             (backups := tmp_path / "backups").mkdir()
-            assert "-backup.recipient" in await run(node, read_backup_unit_command(backups, "age1typo"), fails=True)
+            assert "--backup.recipient" in await run(node, read_backup_unit_command(backups, "age1typo"), fails=True)
             assert (await site.bao.read(LAST_BACKUP))["at"] == "1970-01-01T00:00:00Z"  # this triggers the backup alert
             output = await run(node, read_backup_unit_command(backups, placeholders["age1…"]))
             assert "verified; certificates: 1, tokens: 1" in output
@@ -79,7 +79,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
                 "operations/disaster-recovery", "Restore a backup that contains only data", placeholders
             )
             await run(node, restore)
-            program.argv += ("-ring.instance-id=another",)
+            program.argv += ("--ring.instance-id=another",)
             await node.start()
             assert [await read(node, name) for name in ("first", "deleted", "moved")] == [renewed, None, None]
             await issue(site, "later")
@@ -95,10 +95,10 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
         issued = await issue(site, "first")
         recipient = call("age-keygen", "-o", str(key)).split()[-1]
         await refuse_backup_of_unused_storage(node, recipient)
-        await run(node, ["backup", str(file), f"-backup.recipient={recipient}"])
+        await run(node, ["backup", str(file), f"--backup.recipient={recipient}"])
 
         folder = shutil.copytree(node.folder, tmp_path / "copy")
-        alone = ("-ring.instance-id=copy", "-ring.instance-addr=127.0.0.1", "-ring.instance-port=0")
+        alone = ("--ring.instance-id=copy", "--ring.instance-addr=127.0.0.1", "--ring.instance-port=0")
         copy = node_in(folder, f"127.0.0.1:{free_port()}", alone, name="copy")
         copy.use(second)
         copy.token = node.token
@@ -110,7 +110,7 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
             "operations/backup", "Test a backup that contains only data", {"FILE": str(file)}
         )
         assert "marked as a test copy" in await run(copy, restore)
-        assert "must not contact production" in await run(copy, ["-account.rollover=pebble"], fails=True)
+        assert "must not contact production" in await run(copy, ["--account.rollover=pebble"], fails=True)
         try:
             await copy.start()
             assert await read(copy, "first") == issued
@@ -127,7 +127,7 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
 async def refuse_backup_of_unused_storage(node: Node, recipient: str) -> None:
     config_text = (node.folder / "config.yml").read_text()
     (node.folder / "wrong.yml").write_text(config_text.replace("prefix: certificates", "prefix: certificates/unused"))
-    backup = ["backup", "unused.age", "-config-path=wrong.yml", f"-backup.recipient={recipient}"]
+    backup = ["backup", "unused.age", "--config-path=wrong.yml", f"--backup.recipient={recipient}"]
     assert "no node has used the storage below" in await run(node, backup, fails=True)
     assert not (node.folder / "unused.age").exists()
 

@@ -51,7 +51,7 @@ async def all_of(bao: OpenBao) -> dict[str, list[str]]:
 
 
 async def dry_run(running: Node) -> str:
-    argv = [*running.program.argv, "-cleanup.dry-run"]
+    argv = [*running.program.argv, "--cleanup.dry-run"]
     done = await trio.run_process(
         argv, cwd=running.folder, env=dict(running.program.env), capture_stdout=True, stderr=subprocess.STDOUT
     )
@@ -114,7 +114,7 @@ async def test_cleanup_removes_expired_versions_and_keeps_foreign_data(tmp_path:
             lesser = re.sub(r'path "secret/destroy/[^}]*}', "", POLICY.read_text())
             await bao.api("POST", "sys/policies/acl/acme-manager", {"policy": lesser})
             await running.program.stop()
-            running.program.argv += ("-cleanup", "-cleanup.interval=1s")
+            running.program.argv += ("--cleanup", "--cleanup.interval=1s")
             await running.start()
             denied = r"Vault denies update on secret/destroy/certificates/alice/\S+\. Add all rules"
 

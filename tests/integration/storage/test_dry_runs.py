@@ -20,8 +20,8 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
     (files := tmp_path / "files").mkdir()
     (files / "key").write_text(str(key))
     (files / "existing").write_text("must stay")
-    recipient = f"-backup.recipient={key.to_public()}"
-    restore = (str(files), f"-backup.identity-file={files / 'key'}", "-backup.replace")
+    recipient = f"--backup.recipient={key.to_public()}"
+    restore = (str(files), f"--backup.identity-file={files / 'key'}", "--backup.replace")
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         (node,) = cluster.nodes
         await node.start()
@@ -33,7 +33,7 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
         token_folder = f"{vault.token_prefix}/alice/"
         # Tests with several nodes, or with an offline root, check the lists of the commands that are refused here.
         scenarios = {
-            "backup": ((str(files), recipient, "-backup.keep=1"), f"Would delete {files}/acme-manager-"),
+            "backup": ((str(files), recipient, "--backup.keep=1"), f"Would delete {files}/acme-manager-"),
             "restore": (restore, f"Would delete {token_folder}"),
             "storage ca-request": ((str(files / "existing"),), "is not a CSR"),
             "storage ca-signed": ((str(files / "existing"),), str(files / "existing")),
@@ -79,14 +79,14 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
         await check_dry_run("restore")
         await check_dry_run("storage reset")
         with pytest.raises(CommandFailed, match="a dry run can't use the flag"):
-            await cluster.command(node, "restore", *restore, "-dry-run", "-ring.force-new-cluster")
+            await cluster.command(node, "restore", *restore, "--dry-run", "--ring.force-new-cluster")
         await node.start()
         assert await observe() == before
 
         await node.program.stop()
         cluster.lose_data(node)
         for words in (("restore", *restore), ("storage", "restore", str(files / "snapshot"))):
-            assert "Would create storage" in await cluster.command(node, *words, "-dry-run")
+            assert "Would create storage" in await cluster.command(node, *words, "--dry-run")
         with suppress(CommandFailed):
-            await cluster.command(node, "storage", "reset", "-dry-run")
+            await cluster.command(node, "storage", "reset", "--dry-run")
         assert not cluster.path(node).exists()

@@ -23,7 +23,7 @@ async def test_backups_of_earlier_releases_restore_certificates_tokens_and_delet
                 expected = json.loads(backup.with_suffix(".json").read_text())
                 await server.program.stop()
                 copy = shutil.copy(backup, tmp_path)  # `restore` writes a safety copy beside the backup
-                command = ["restore", copy, "-backup.replace", f"-backup.identity-file={BACKUPS / 'key.txt'}"]
+                command = ["restore", copy, "--backup.replace", f"--backup.identity-file={BACKUPS / 'key.txt'}"]
                 restore = await completed(command, folder=server.folder, env={"HOME": str(server.folder)})
                 assert restore.returncode == 0, restore.stderr
                 server.token = expected["token"]

@@ -52,7 +52,7 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
     async with bind(tmp_path, ZONES, records=RECORDS) as dns, pebble(tmp_path, dns=dns.at, http_port=port) as ca:
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         config = configured(tmp_path / "node", SECRET, issuer)
-        ring = ("-ring.instance-addr=127.0.0.1", "-ring.instance-port=0")
+        ring = ("--ring.instance-addr=127.0.0.1", "--ring.instance-port=0")
         running = node_in(tmp_path / "node", f"127.0.0.1:{port}", ring, name="node")
         try:
             await running.start()

@@ -49,7 +49,7 @@ async def test_single_node_without_its_data_directory_does_not_start_empty(tmp_p
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
     (backups := tmp_path / "backups").mkdir()
-    backup = ("backup", str(backups), f"-backup.recipient={key.to_public()}", "-backup.keep=1")
+    backup = ("backup", str(backups), f"--backup.recipient={key.to_public()}", "--backup.keep=1")
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         (node,) = cluster.nodes
         await node.start()
@@ -106,7 +106,7 @@ async def test_node_starts_no_cluster_in_an_emptied_vault(tmp_path):
                 response = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]})
             assert response.status_code == 503
             await node.program.stop()
-            assert await bao.keys("certificates") == []  # so a restore needs no -backup.replace
+            assert await bao.keys("certificates") == []  # so a restore needs no --backup.replace
             node.program.argv += (read_start_empty_flag(node.program.log()),)
             await node.start()
             await node.new_token()

@@ -39,7 +39,7 @@ def server() -> Sequence[str]:
         if (
             python
             and not subprocess.run(
-                [*AS_USER, "sh", "-c", '"$@"', "sh", *argv, "-version"],
+                [*AS_USER, "sh", "-c", '"$@"', "sh", *argv, "--version"],
                 env=ENVIRONMENT,
                 check=False,
                 capture_output=True,
@@ -71,11 +71,11 @@ def installed(folder: Path) -> Sequence[str]:
         os.chown(folder / name, 0, USER)
         (folder / name).chmod(0o640)
     return (
-        f"-config-path={folder}/config.yml",
-        f"-env-config-path={folder}/.env",
-        f"-ring.instance-addr={ADDRESS}",
-        f"-ring.instance-port={ring}",
-        f"-server.listen-address={ADDRESS}:{api}",
+        f"--config-path={folder}/config.yml",
+        f"--env-config-path={folder}/.env",
+        f"--ring.instance-addr={ADDRESS}",
+        f"--ring.instance-port={ring}",
+        f"--server.listen-address={ADDRESS}:{api}",
     )
 
 
@@ -118,14 +118,14 @@ async def test_root_commands_leave_storage_owned_by_the_server_user(folder: Path
         assert "can join it later" in await command("storage", "create")
         await eventually(works)
         await command("storage", "snapshot", str(own))
-        backup = ("backup", str(own / "backup"), f"-backup.recipient={key.to_public()}")
+        backup = ("backup", str(own / "backup"), f"--backup.recipient={key.to_public()}")
         await command(*backup)
         assert of_others() == []
         await node.stop()
         await command(*backup)
         assert of_others() == []
         shutil.rmtree(folder / "state" / "storage")
-        await command("restore", str(own / "backup"), f"-backup.identity-file={own}/key")
+        await command("restore", str(own / "backup"), f"--backup.identity-file={own}/key")
         assert of_others() == []
         assert {file.stat().st_uid for file in own.iterdir()} == {0}
         for left in ("without", "tmp"):  # by commands of earlier releases

@@ -59,7 +59,7 @@ async def test_exception_covers_only_its_code_and_subject():
     await run_agent()
 
 
-@pytest.mark.parametrize("arguments", ["setup -undo -yes", "service remove shop"])
+@pytest.mark.parametrize("arguments", ["setup --undo --yes", "service remove shop"])
 def test_check_runs_before_a_deployment_is_removed(arguments):
     with closing_check.at_exit_sync(build_server("arriving")), pytest.raises(AssertionError, match="arriving"):
         closing_check.before_command(f"acme-manager-client {arguments}")

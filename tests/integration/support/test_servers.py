@@ -45,7 +45,7 @@ async def test_forked_server_behaves_like_the_command_and_dies_with_its_parent(t
         zygote, folder = Zygote(), pathlib.Path.cwd()
         with open("log", "wb") as log:
             def check(path):
-                arguments = "-config-check", f"-config-path={path}"
+                arguments = "--config-check", f"--config-path={path}"
                 return zygote.fork(arguments, folder=folder, env={}, log=log.fileno(), network=None)
             assert check("config.yml").wait(30) == 1
             waiting = check("fifo")

@@ -57,7 +57,7 @@ async def run_agent(cluster, folder, nodes):
     urls = ",".join(f"http://{node.host}:{API_PORT}/api/v1" for node in nodes)
     host = Host(Agent(url=urls, token=headers["Authorization"].removeprefix("Bearer "), folder=folder), headers)
     host.agent.configure(CERTIFICATE)
-    runner = host.agent.runner("-client.check-config-interval=24h")
+    runner = host.agent.runner("--client.check-config-interval=24h")
     rng = cluster.create_rng("agent")
     runner = attrs.evolve(runner, event_streams=EventStreamFollower(runner.list_tracker, runner.list_cache, rng))
     runner = attrs.evolve(runner, server_selector=PreferredServerSelector(seed=rng.randbytes(8)))

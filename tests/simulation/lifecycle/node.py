@@ -17,8 +17,8 @@ from tests.simulation.lifecycle.ca import SimulatedCa
 from tests.simulation.lifecycle.fleet import ARI, PLAIN
 from tests.unit.server.services.harness import Harness, open_harness, with_limits
 
-# Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
-# nothing is due. What is due rings a bell.
+# Seconds. By default (--check-renewal-interval), both are half an hour, which would be most of the cost: rounds in
+# which nothing is due. What is due rings a bell.
 _INTERVAL = 4 * 3600.0
 _RECONCILE_INTERVAL_SECONDS = 7 * 86400.0
 

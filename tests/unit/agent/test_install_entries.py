@@ -286,7 +286,7 @@ async def test_reported_command_retires_a_deleted_certificate(
     await host.run()
     (advice,) = host.server.reports[-1]["undone"]
     assert host.server.reports[-1]["manual_steps"][0]["code"] == translate_manual_step(advice).code
-    assert f"`acme-manager-client delete {name} -remove-entry`" in advice
+    assert f"`acme-manager-client delete {name} --remove-entry`" in advice
     assert "truncated" not in advice
     path = host.folder / "client-config.yml"
     before = path.read_text()

@@ -347,7 +347,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("delete final", "", {**UNCONFIGURED, "other_hosts": {NAME: {}}}),
         (
             "keep",
-            "configuration, but 1 deletions are due at once, more than -client.max-deletions=0 allows",
+            "configuration, but 1 deletions are due at once, more than --client.max-deletions=0 allows",
             {**UNCONFIGURED, "max_deletions": 0},
         ),
         ("keep", "because a typo", {**UNCONFIGURED, "max_deletions": 0, **UNCLEAR}),
@@ -383,7 +383,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("restore", "", {**PULLED, **LOST}),
         ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
         ("nothing", "", {**PULLED, "config_changes": DEVICE}),
-        ("keep blocked", f"no longer lists .* delete {NAME} -remove-entry`", {**PULLED, **NOT_THERE}),
+        ("keep blocked", f"no longer lists .* delete {NAME} --remove-entry`", {**PULLED, **NOT_THERE}),
         ("keep", "^the certificate is not requested, .*pull-only", {**PULLED, **NOT_THERE, "entry": None}),
         ("nothing", "", {**PULLED, **NOT_THERE, **UNCONFIGURED}),
         ("keep", "^up to date$", {**PULLED, **IN_USE}),
@@ -480,7 +480,7 @@ def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
     given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
     held = ["keep", "keep", "keep blocked held", "keep blocked held"]
     assert [in_short(step) for step in plan_steps(given)] == held  # one deletion per run by default
-    assert "2 deletions are due at once, more than -client.max-deletions=1 allows" in plan_steps(given)[-1].reason
+    assert "2 deletions are due at once, more than --client.max-deletions=1 allows" in plan_steps(given)[-1].reason
     for enough in (2, None):
         deletions = [in_short(step) for step in plan_steps(replace(given, max_deletions=enough))][2:]
         assert deletions == ["delete final", "remove final"]

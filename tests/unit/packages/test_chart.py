@@ -41,7 +41,7 @@ files: {roots.pem: "first line\\nsecond line\\n"}
 mountedSecrets: [dns]
 env: [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
 envFrom: [{secretRef: {name: dns}}]
-extraArgs: [-log.format=json]
+extraArgs: [--log.format=json]
 extraVolumes: [{name: plugins, emptyDir: {}}]
 extraVolumeMounts: [{name: plugins, mountPath: /plugins}]
 imagePullSecrets: [{name: registry}]
@@ -119,7 +119,7 @@ def parse_server_flags(pod):
 
 
 def load_mounted_config(objects, folder):
-    """Write the files that the pod mounts into a folder, and load them as strictly as -config-check does."""
+    """Write the files that the pod mounts into a folder, and load them as strictly as --config-check does."""
     (folder / "secrets").mkdir()
     for source in get_pod(objects)["volumes"][0]["projected"]["sources"]:
         for item in source.get("secret", {}).get("items", []):
@@ -203,9 +203,9 @@ def test_pods_have_time_to_start_and_to_stop() -> None:
 @pytest.mark.parametrize(
     ("values", "ports"),
     [
-        ("extraArgs: ['-server.listen-address=:1', --server.listen-address, '[::]:9443']", [9443, 8443]),
+        ("extraArgs: ['--server.listen-address=:1', --server.listen-address, '[::]:9443']", [9443, 8443]),
         ("config: {acme_server: {listen_address: ':9444'}}", [8989, 9444]),
-        ("extraArgs: ['-server.listen-address=:9443']\nextraContainers: [{name: proxy, image: proxy}]", [8989, 8443]),
+        ("extraArgs: ['--server.listen-address=:9443']\nextraContainers: [{name: proxy, image: proxy}]", [8989, 8443]),
     ],
 )
 def test_ports_follow_the_listen_addresses_unless_a_sidecar_may_be_a_proxy(values, ports) -> None:

@@ -18,7 +18,7 @@ def test_manuals_and_completions_are_up_to_date() -> None:
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [
-        ("-client.c", ["-client.check-config-interval", "-client.cleanup-enabled", "-client.cleanup-interval"]),
+        ("--client.c", ["--client.check-config-interval", "--client.cleanup-enabled", "--client.cleanup-interval"]),
         ("re", ["renew", "revoke"]),
     ],
 )

@@ -95,7 +95,7 @@ def print_access_review(review: JsonObject) -> None:
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")
     elif review.get("history_expired"):  # earlier servers don't send the field
         print_note(
-            f"Warning: audit entries before {format_time(review['history_since'])} have expired (-audit.keep). "
+            f"Warning: audit entries before {format_time(review['history_since'])} have expired (--audit.keep). "
             "Older key downloads, logins, tokens and requests are missing."
         )
 

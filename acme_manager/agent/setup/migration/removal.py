@@ -59,7 +59,7 @@ def require_reclaimable(places: AgentInstallation, identity: str) -> None:
         raise Conflict(
             f"the most recent change is the removal of {identity}, which can't be undone, because the server no "
             "longer gives that certificate to this host. Nothing was changed. Restore the certificate on the server "
-            "first, or undo every setup on this host with `acme-manager-client setup -undo -all`"
+            "first, or undo every setup on this host with `acme-manager-client setup --undo --all`"
         )
 
 

@@ -1,4 +1,4 @@
-"""The part of `setup -undo` that only a migration needs: removing its routes, and reporting to the server."""
+"""The part of `setup --undo` that only a migration needs: removing its routes, and reporting to the server."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def require_unused_exports(
     for user, path in readers.items():
         lines.append(f"  {user} reads {path}. {_REVERT_INSTRUCTIONS.get(user.service, _GENERAL_REVERT_INSTRUCTION)}")
     lines.append(
-        "Then run this command again. If the old certificate has expired, add -force instead, and renew that "
+        "Then run this command again. If the old certificate has expired, add --force instead, and renew that "
         "certificate before you switch the services"
     )
     raise Conflict("\n".join(lines))

@@ -119,7 +119,7 @@ class LocalTargetPlan:
             yield from self.request.dialogue.describe_answers()
             previous = self.existing.settings
             if previous.owner and not self.settings.owner:
-                yield "The existing files keep their owner. To take that user's access away, pass -owner=root."
+                yield "The existing files keep their owner. To take that user's access away, pass --owner=root."
             if self.existing.export and previous.group and not self.settings.group:
                 yield f"The group {previous.group} loses its access to the key."
 
@@ -168,7 +168,7 @@ def deploy_and_verify(
     elif settings.check:
         lines += starmap(_describe_probe, checks.items())
     else:
-        lines.append("  No service was verified, because -check has no address.")
+        lines.append("  No service was verified, because --check has no address.")
     unit = read_hook_answers("java", settings.post_cmd_run).get("service")
     if unit and _has_unit_failed(unit):
         is_complete = False
@@ -193,13 +193,13 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
     if existing and existing.identity != request.entry.identity and not request.replaces_certificate:
         raise Conflict(
             f"the service {existing.name} has the certificate '{existing.identity}' in {existing.key}. To switch that "
-            "service to this certificate, add -replace. For another service, choose another -folder"
+            "service to this certificate, add --replace. For another service, choose another --folder"
         )
     if existing and request.dialogue.has_changed("name"):
         name = request.dialogue.answers["name"]
         other_names = {get_short_name(other) for other in services if other != existing and not other.is_source_only}
         if name in other_names or name in config.destinations:
-            raise Conflict(f"this host already has a service or destination '{name}': choose another -name")
+            raise Conflict(f"this host already has a service or destination '{name}': choose another --name")
     _require_no_switch_to_staging(request, existing)
     drop_in = None
     wait_seconds = START_WAIT_SECONDS
@@ -242,12 +242,12 @@ def _has_unit_failed(unit: str) -> bool:
 def require_free_folder(folder: Path, places: AgentInstallation, own_key: str) -> None:
     """Raise Conflict if a folder belongs to the agent, or to a service other than the service with `own_key`."""
     if folder.is_relative_to(places.get_certificate_dir()):
-        raise Conflict(f"{folder} is in the agent's own certificate_dir: choose another -folder")
+        raise Conflict(f"{folder} is in the agent's own certificate_dir: choose another --folder")
     config = places.load_config(pull_only=True)
     services: list[LocalService | TrustExport] = [*list_local_services(config), *config.trust_exports]
     for other in services:
         if other.key == str(folder) and other.key != own_key:
-            raise Conflict(f"{folder} has the files of the service {other.name}: choose another -folder")
+            raise Conflict(f"{folder} has the files of the service {other.name}: choose another --folder")
 
 
 def _require_owner_access(export: CertificateExport, *, is_mounted: bool) -> None:
@@ -262,7 +262,7 @@ def _require_owner_access(export: CertificateExport, *, is_mounted: bool) -> Non
     folders = [export.folder] if is_mounted else [export.folder, *export.folder.parents]
     for folder in filter(Path.exists, folders):
         if not read_file_permissions(folder).can_user_traverse(uid, group_ids):
-            raise Conflict(f"the user {export.owner} can't enter {folder}: allow that, or choose another -folder")
+            raise Conflict(f"the user {export.owner} can't enter {folder}: allow that, or choose another --folder")
 
 
 def _serialize(settings: ServiceSettings) -> Mapping[str, object]:

@@ -44,7 +44,7 @@ def require_owner_matches_unit(export: CertificateExport, unit: str) -> None:
         if user and user_id != owner_id:
             problem = f"{unit} runs as {user}, who can't read a key that belongs to {export.owner}"
             if export.owner not in _ROOT_USERS:
-                raise Conflict(f"{problem}: pass -owner={user}, or add that user's group as -owner=USER:GROUP")
+                raise Conflict(f"{problem}: pass --owner={user}, or add that user's group as --owner=USER:GROUP")
             _print_notice(f"Warning: {problem}.")
 
 

@@ -118,7 +118,7 @@ def plan_trust_target(
     if existing and existing.issuer != issuer and not replaces_issuer:
         raise Conflict(
             f"the service {existing.name} has the roots of '{existing.issuer}' in {existing.key}. To switch that "
-            "service to this issuer, add -replace. For another service, choose another -folder"
+            "service to this issuer, add --replace. For another service, choose another --folder"
         )
     require_free_folder(export.folder, places, existing.key if existing else "")
     require_usable_trust_folder(export.folder)
@@ -150,7 +150,7 @@ def deploy_trust_export(host: HostEnroller, export: TrustExport, *, force_hook: 
     if export.service in export.post_cmd_run and _is_unit_stopped(export.service):
         lines.append(
             f"Warning: {export.service} is not running. If the service has another name, the agent never reloads the "
-            f"service: run `{SERVICE_COMMAND} change {export.key} -service=NAME`."
+            f"service: run `{SERVICE_COMMAND} change {export.key} --service=NAME`."
         )
     return TargetResult(lines=[*lines, *problems], is_complete=True)
 

@@ -216,14 +216,14 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     def _require_intended_outcomes(
         self, outcomes: Sequence[NameOutcome], new: NewCertificate, left_out: Collection[str]
     ) -> None:
-        """Raise WebServerRefused if a name gets a worse certificate, and Conflict if -replace has no effect."""
+        """Raise WebServerRefused if a name gets a worse certificate, and Conflict if --replace has no effect."""
         for outcome in outcomes:
             exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
             if exact_file and new.replaces_exact and outcome.name not in left_out:
                 raise Conflict(
-                    f"-replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still serve "
-                    f"{exact_file}: run the install command without -replace, and then remove that file, and any SNI "
-                    "filter for that name, from the web server's configuration"
+                    f"--replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still "
+                    f"serve {exact_file}: run the install command without --replace, and then remove that file, and any "
+                    "SNI filter for that name, from the web server's configuration"
                 )
             if outcome.breaks_name:
                 raise WebServerRefused(

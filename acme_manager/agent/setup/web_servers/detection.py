@@ -23,5 +23,5 @@ def detect_web_servers() -> Mapping[str, WebServerDriver]:
 
 
 def get_web_server_name(server: WebServerDriver | None) -> str:
-    """Return a web server's value for `-web-server`; empty for None."""
+    """Return a web server's value for `--web-server`; empty for None."""
     return next((name for name, candidate in WEB_SERVERS.items() if candidate is server), "")

@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
-REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- -replace`"
+REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- --replace`"
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 

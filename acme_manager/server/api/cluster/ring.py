@@ -166,7 +166,7 @@ async def resync_cluster() -> Response:
 
     Reads all certificates and tokens from storage, updates the in-memory state of all nodes, and returns the
     differences. Use this after a manual change in storage. The leader also resyncs automatically every
-    `-check-renewal-interval`. A request that arrives during a resync waits for the next resync. Returns 504 after 240
+    `--check-renewal-interval`. A request that arrives during a resync waits for the next resync. Returns 504 after 240
     s.
     """
     return _build_resync_response(await resync_with_storage())

@@ -1,4 +1,4 @@
-"""`/api/v1/invitation/migration`: the routes of `acme-manager-client setup -migrate`. Every request can be repeated."""
+"""`/api/v1/invitation/migration`: the routes of `acme-manager-client setup --migrate`. Each request can be repeated."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def propose_host_certificates() -> Response:
     with throttling_wrong_codes(migration_id):
         migration = await current_services().migrations.store.find(migration_id)
     if migration is None:
-        raise Conflict("this install command is for one certificate: run the command without -migrate")
+        raise Conflict("this install command is for one certificate: run the command without --migrate")
     await require_usable_command(migration)
     if params.proposal is None:
         current_request().skip_audit_as_unchanged()

@@ -115,11 +115,11 @@ async def _choose_backup_file(creator: BackupCreator, target: Path, started_at: 
 
 
 async def _locate_storage_to_back_up(config: Config, flags: Flags) -> Config:
-    """Return the configuration with the storage of `-backup.from`. Raises BackupInvalid if there is no local data."""
+    """Return the configuration with the storage of `--backup.from`. Raises BackupInvalid if there is no local data."""
     embedded = config.embedded
     if embedded is None:
         if flags.backup_from:
-            raise make_flag_error("-backup.from", "is only for embedded storage: remove the flag to back up Vault")
+            raise make_flag_error("--backup.from", "is only for embedded storage: remove the flag to back up Vault")
         return config
     if flags.backup_from:
         from acme_manager.server.services.runtime.storage_node import locate_remote_storage
@@ -129,7 +129,7 @@ async def _locate_storage_to_back_up(config: Config, flags: Flags) -> Config:
         host = embedded.kubernetes.service if embedded.kubernetes else "NODE"
         raise BackupInvalid(
             f"there is no storage data in {embedded.path}, so there is nothing to back up. Run the command on a node "
-            f"of the cluster, or add -backup.from={host}"
+            f"of the cluster, or add --backup.from={host}"
         )
     return config
 
@@ -139,9 +139,9 @@ def _parse_backup_recipients(config: Config, flags: Flags) -> Sequence[Recipient
         return list(map(parse_recipient_key, config.backup.recipients))
     if not flags.backup_recipient:
         message = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
-        raise make_flag_error("-backup.recipient", message)
+        raise make_flag_error("--backup.recipient", message)
     return [
-        parse_flag_value("-backup.recipient", parse_recipient_key, recipient) for recipient in flags.backup_recipient
+        parse_flag_value("--backup.recipient", parse_recipient_key, recipient) for recipient in flags.backup_recipient
     ]
 
 
@@ -149,15 +149,15 @@ def _parse_retention_policy(flags: Flags, target: Path) -> RetentionPolicy | Non
     """Return the policy that the flags describe, or None if all backups are kept. Raises ConfigInvalid."""
     if not flags.backup_keep:
         if flags.backup_keep_for or flags.backup_previous_cluster:
-            name = "-backup.keep-for" if flags.backup_keep_for else "-backup.previous-cluster"
-            raise make_flag_error(name, "needs -backup.keep: set that flag to the number of backups that always stay")
+            name = "--backup.keep-for" if flags.backup_keep_for else "--backup.previous-cluster"
+            raise make_flag_error(name, "needs --backup.keep: set that flag to the number of backups that always stay")
         return None
     if resolve_output_path(target, "backup").parent != target:
-        raise make_flag_error("-backup.keep", f"needs a directory for the backups, but {target} is not a directory")
+        raise make_flag_error("--backup.keep", f"needs a directory for the backups, but {target} is not a directory")
     for cluster in flags.backup_previous_cluster:
         if cluster != UNKNOWN_CLUSTER and not is_cluster_id(cluster):
             raise make_flag_error(
-                "-backup.previous-cluster",
+                "--backup.previous-cluster",
                 f"must be the 16 characters before '.age' in a backup's name, or '{UNKNOWN_CLUSTER}', not '{cluster}'",
             )
     return RetentionPolicy(
@@ -212,6 +212,6 @@ def _print_kept_backups(new_backup: BackupFile, policy: RetentionPolicy) -> None
     for cluster, cluster_backups in group_by_cluster(foreign_backups).items():
         print(
             f"Kept {describe_cluster_backups(cluster_backups)}, because retention deletes only backups with this "
-            f"cluster's ID. To let retention delete them too, add -backup.previous-cluster={cluster} (with Helm, add "
+            f"cluster's ID. To let retention delete them too, add --backup.previous-cluster={cluster} (with Helm, add "
             f'"{cluster}" to backup.previousClusters).'
         )

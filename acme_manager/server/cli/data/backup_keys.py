@@ -20,7 +20,7 @@ from acme_manager.server.cli.data.storage_flags import RestoreFlags
 from acme_manager.server.services.backup.encryption import Identity, parse_private_keys, unlock_key_file
 from acme_manager.server.services.backup.secret_keys import derive_key_file
 
-_SECRET_FLAG = "-backup.secret-file"  # noqa: S105 not a secret
+_SECRET_FLAG = "--backup.secret-file"  # noqa: S105 not a secret
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -55,7 +55,7 @@ def load_backup_keys(flags: RestoreFlags, embedded: EmbeddedConfig | None) -> Ba
         raise make_flag_error(
             _SECRET_FLAG,
             "is missing: set it to the file with the storage secret, or to - for standard input. If the backup was "
-            "encrypted for your own key, set -backup.identity-file to the file with the private key",
+            "encrypted for your own key, set --backup.identity-file to the file with the private key",
         )
     return BackupKeys(secrets=[read_storage_secret("")])
 
@@ -96,12 +96,12 @@ def _read_identity_file(flags: RestoreFlags) -> bytes:
     """Return the unlocked content of the identity file, if there is one. The file may be a pipe, so it is read once."""
     if not flags.backup_identity_file:
         if flags.backup_passphrase_file:
-            raise make_flag_error("-backup.passphrase-file", "needs -backup.identity-file: set that flag too")
+            raise make_flag_error("--backup.passphrase-file", "needs --backup.identity-file: set that flag too")
         return b""
     passphrase = ""
     if flags.backup_passphrase_file:
         passphrase = parse_flag_value(
-            "-backup.passphrase-file",
+            "--backup.passphrase-file",
             lambda path: read_text_file(Path(path)).rstrip("\r\n"),
             flags.backup_passphrase_file,
         )
@@ -111,7 +111,7 @@ def _read_identity_file(flags: RestoreFlags) -> bytes:
         parse_private_keys(content)
         return content
 
-    return parse_flag_value("-backup.identity-file", load_key_file, flags.backup_identity_file)
+    return parse_flag_value("--backup.identity-file", load_key_file, flags.backup_identity_file)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)

@@ -36,7 +36,7 @@ from acme_manager.server.services.backup.encryption import (
     decrypt_to_callback,
 )
 
-_SECRET_ADVICE = "Pass the secret that the server had at the time of the backup in -backup.secret-file"  # noqa: S105 not a secret
+_SECRET_ADVICE = "Pass the secret that the server had at the time of the backup in --backup.secret-file"  # noqa: S105 not a secret
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -59,7 +59,7 @@ class VerifiedBackup:
         if self.footer.mac is None:
             advice = (
                 "The file has no authentication code. To restore only the data of a file that you trust, provide the "
-                "configuration, and use -backup.identity-file without -backup.secret-file"
+                "configuration, and use --backup.identity-file without --backup.secret-file"
             )
         raise BackupInvalid(f"the storage secret does not authenticate {self.path}. Nothing was changed. {advice}")
 
@@ -100,7 +100,7 @@ def _explain_rejection(error: BackupInvalid, path: Path, keys: BackupKeys) -> st
         return str(error)
     return (
         f"the storage secret does not open {path}: the secret is wrong, or the file is damaged. {_SECRET_ADVICE}. If "
-        "the backup was encrypted for your own key, set -backup.identity-file"
+        "the backup was encrypted for your own key, set --backup.identity-file"
     )
 
 

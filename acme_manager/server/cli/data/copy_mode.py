@@ -16,12 +16,12 @@ def require_isolated_test_copy(config: Config, flags: Flags) -> None:
         return
     conflicts: dict[str, object] = {
         "common.ring_members": config.common.ring_members,
-        "-account.rollover": flags.account_rollover,
-        "-dns.check": flags.dns_check,
-        "-notifications.test": flags.notifications_test,
+        "--account.rollover": flags.account_rollover,
+        "--dns.check": flags.dns_check,
+        "--notifications.test": flags.notifications_test,
     }
     if KUBERNETES_HOST_VARIABLE not in os.environ:  # the chart names only the pods of the same release
-        conflicts["-ring.join-members"] = parse_seeds_from_flags(flags)
+        conflicts["--ring.join-members"] = parse_seeds_from_flags(flags)
         conflicts["storage.embedded.members"] = config.embedded.members if config.embedded else None
     names = [name for name, value in conflicts.items() if value]
     if names:

@@ -1,4 +1,4 @@
-"""Saves the data that `restore -backup.replace` is about to erase, as a backup for the key of the restore."""
+"""Saves the data that `restore --backup.replace` is about to erase, as a backup for the key of the restore."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class SafetyCopy:
     @property
     def _reason_to_skip(self) -> str:
         if self.is_skipped:
-            return "-backup.skip-safety-copy is set"
+            return "--backup.skip-safety-copy is set"
         if self.identity is not None and self.identity.restoring:
             return "that data is only a part of another backup, whose restore did not finish"
         if self.identity is not None and self.identity.test_copy:
@@ -124,9 +124,9 @@ class SafetyCopy:
                 derive_recipient_keys(keys.key_file),
                 partial(creator.stream_backup, header, storage_secret=secret),
             )
-        key_name = "the key in -backup.identity-file" if keys.own_key_file else "the storage secret"
+        key_name = "the key in --backup.identity-file" if keys.own_key_file else "the storage secret"
         flag_advice = (
-            "" if secret is None or secret in self.restore_keys.secrets else ", and without -backup.secret-file"
+            "" if secret is None or secret in self.restore_keys.secrets else ", and without --backup.secret-file"
         )
         print(
             f"The existing data ({creator.totals}) was saved to {file}, encrypted for {key_name}. To undo the restore, "
@@ -139,5 +139,5 @@ class SafetyCopy:
 def _build_not_saved_error(reason_and_advice: str) -> Conflict:
     return Conflict(
         f"nothing was restored, because the existing data can't be saved first: {reason_and_advice}, or add "
-        "-backup.skip-safety-copy to erase the existing data without a copy"
+        "--backup.skip-safety-copy to erase the existing data without a copy"
     )

@@ -50,7 +50,7 @@ async def restore_backup(config: Config, flags: RestoreFlags, file: Path) -> Non
     flags.reject_conflicts(file)
     if flags.backup_test_copy and not config.common.test_copy:
         raise make_flag_error(
-            "-backup.test-copy",
+            "--backup.test-copy",
             f"{flags.config_path} exists, and a restore never changes that file. Use a machine without a "
             "configuration, or set common.test_copy in the copy's configuration",
         )

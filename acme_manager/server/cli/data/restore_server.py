@@ -70,7 +70,7 @@ def _authenticate_configuration(backup: VerifiedBackup, flags: RestoreFlags) -> 
     if backup.header.configuration is None:
         raise BackupInvalid(
             f"{places.config} does not exist, and this backup contains only data. Nothing was changed. Copy the "
-            "configuration back or set -config-path, and run the command again (see "
+            "configuration back or set --config-path, and run the command again (see "
             f"{locate_manual_page(_RECOVERY_PAGE)})"
         )
     secret = backup.authenticate(backup.keys.secrets or [read_storage_secret("")])
@@ -136,7 +136,7 @@ def _print_next_steps(config: Config, places: ServerInstallationPaths) -> None:
 
 
 def _start_server(flags: RestoreFlags, *, is_complete: bool) -> None:
-    """Start the service if the user agrees, or print how to start the server. Raises Conflict if -start must wait."""
+    """Start the service if the user agrees, or print how to start the server. Raises Conflict if --start must wait."""
     places = flags.installation_paths
     with use_invoker_privileges():
         if is_complete and offer_to_start_service(places, SettingPrompter(), "yes" if flags.start else ""):

@@ -93,7 +93,7 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
     if flags.dry_run:
         _print_planned_import(contents)
         return
-    if rotation and not flags.yes and sys.stdin.isatty():  # scripts for earlier releases pass no -yes
+    if rotation and not flags.yes and sys.stdin.isatty():  # scripts for earlier releases pass no --yes
         _confirm_rotation()
     detail = f"dropped revocations: {format_serials(confirmed_serials)}" if confirmed_serials else ""
     async with _open_storage_for_ca_command(config, "ca-signed", file, detail) as storage:
@@ -136,7 +136,7 @@ def _print_rotation(rotation: RootRotation) -> None:
 
 def _confirm_rotation() -> None:
     """Ask whether to rotate the root. Raises Conflict unless the answer is yes."""
-    if not prompt_until_valid("-yes", "Rotate the root? (yes or no)", parse_yes_or_no, "no"):
+    if not prompt_until_valid("--yes", "Rotate the root? (yes or no)", parse_yes_or_no, "no"):
         raise Conflict("nothing was imported, because the root rotation was declined")
 
 

@@ -42,11 +42,11 @@ class CaImportFlags(DryRunFlags):
     yes: bool = flag("yes", False, "Rotate the root of an existing built-in CA without asking.")
 
     def parse_confirmed_serials(self) -> set[int]:
-        """Return the serial numbers in `-drop-revocations`. Raises ConfigInvalid."""
+        """Return the serial numbers in `--drop-revocations`. Raises ConfigInvalid."""
         serials = set()
         for text in self.drop_revocations.replace(",", " ").split():
             if not _SERIAL_PATTERN.fullmatch(text):
-                raise make_flag_error("-drop-revocations", f"needs serial numbers in hex, such as 1FA0, not '{text}'")
+                raise make_flag_error("--drop-revocations", f"needs serial numbers in hex, such as 1FA0, not '{text}'")
             serials.add(int(text.replace(":", ""), 16))
         return serials
 
@@ -76,26 +76,28 @@ class RestoreFlags(DryRunFlags):
     def reject_conflicts(self, backup_file: Path) -> None:
         """Raise ConfigInvalid if a flag can't have its effect."""
         if self.backup_skip_safety_copy and not self.backup_replace:
-            raise make_flag_error("-backup.skip-safety-copy", "has no effect without -backup.replace: remove the flag")
+            raise make_flag_error(
+                "--backup.skip-safety-copy", "has no effect without --backup.replace: remove the flag"
+            )
         if {backup_file, Path(self.backup_secret_file)} <= {STANDARD_STREAM, Path("/dev/stdin")}:
-            raise make_flag_error("-backup.secret-file", "can't share standard input with the backup: name a file")
+            raise make_flag_error("--backup.secret-file", "can't share standard input with the backup: name a file")
         if self.start and not self.installation_paths.has_systemd_service:
             raise make_flag_error(
-                "-start", "needs the server's systemd service: remove the flag, and start the server after the restore"
+                "--start", "needs the server's systemd service: remove the flag, and start the server after the restore"
             )
 
 
 def reject_flags_without_effect(invocation: ParsedCommandLine) -> None:
     """Exit with status 2 if a flag is neither the command's own, nor a setting of the server.
 
-    Such a flag belongs to another command or mode, like `-cleanup.dry-run`, and the user relies on its effect.
+    Such a flag belongs to another command or mode, like `--cleanup.dry-run`, and the user relies on its effect.
     """
     own_flags = invocation.path[-1].shown_flags
     positions = find_argument_positions(invocation.declared_flags, invocation.words)
     flag_words = [word for position, word in enumerate(invocation.words) if position not in positions]
     for name in parse_flags(invocation.declared_flags, flag_words):
         if name not in own_flags and name not in _SERVER_SETTINGS and not name.startswith(_SERVER_SETTING_PREFIXES):
-            preview = ". To preview the command, use -dry-run" if "dry-run" in own_flags else ""
+            preview = ". To preview the command, use --dry-run" if "dry-run" in own_flags else ""
             exit_with_usage_error(
                 f"{invocation.title}: --{name} does not apply to this command: remove the flag{preview}"
             )

@@ -42,9 +42,9 @@ from acme_manager.server.ring.settings import list_remote_member_hosts
 from acme_manager.server.services.access.api_keys.rotation import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
 
 _PROGRAM = "acme-manager-server api-key"
-_RELOAD_DELAY_TEXT = "within 30 seconds"  # -check-config-interval
+_RELOAD_DELAY_TEXT = "within 30 seconds"  # --check-config-interval
 _USERS_READ_TIMEOUT_SECONDS = 3.0
-_OFFLINE_ADVICE = ". To rotate the key only in this node's config.yml, without overlap, add -offline"
+_OFFLINE_ADVICE = ". To rotate the key only in this node's config.yml, without overlap, add --offline"
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -55,12 +55,12 @@ class ApiKeyFlags(NewKeyFlags):
         "new",
         False,
         "Create an additional admin API key instead of rotating one. Give the name of the person or script that "
-        "will use the key: api-key NAME -new.",
+        "will use the key: api-key NAME --new.",
     )
     read_only: bool = flag(
         "read-only",
         False,
-        "With -new, create a key that can read everything that administrators see, and change nothing.",
+        "With --new, create a key that can read everything that administrators see, and change nothing.",
     )
     dry_run: bool = flag("dry-run", False, "Show which keys would be created, replaced or revoked, and change nothing.")
     overlap: float = flag(
@@ -102,7 +102,7 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
         _print_old_keys(config, trio.run(_read_key_rotations, config))
         return 0
     if flags.end_old:
-        trio.run(_store_key_rotation, config, end_grace_periods, "", "api-key -end-old", "api_key.end")
+        trio.run(_store_key_rotation, config, end_grace_periods, "", "api-key --end-old", "api_key.end")
         print(f"All old API keys from earlier rotations stop working on every node {_RELOAD_DELAY_TEXT}.")
         return 0
     admin_keys = config.common.administrators
@@ -151,7 +151,7 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
     if overlap_end:
         revoke_advice = (
             f"The Cluster page shows who still uses the old key. To revoke it now: {_PROGRAM} "
-            f"-end-old{places.path_flags_suffix}"
+            f"--end-old{places.path_flags_suffix}"
         )
         print(f"The old key stays valid until {overlap_end.astimezone():%-d %b %Y, %H:%M}. {revoke_advice}")
     if other_nodes:
@@ -165,11 +165,13 @@ def _reject_ignored_flags(flags: ApiKeyFlags, purpose: str) -> None:
     """Raise InvalidRequest for an argument that seems to narrow the command, but would have no effect."""
     if flags.end_old and (purpose or flags.new or flags.offline or flags.read_only):
         raise InvalidRequest(
-            "-end-old revokes the old keys of all earlier rotations on all nodes, so it takes no PURPOSE, -new, "
-            "-offline or -read-only. Nothing was changed. To see those keys, run with only -end-old -dry-run"
+            "--end-old revokes the old keys of all earlier rotations on all nodes, so it takes no PURPOSE, --new, "
+            "--offline or --read-only. Nothing was changed. To see those keys, run with only --end-old --dry-run"
         )
     if flags.read_only and not flags.new:
-        raise InvalidRequest("-read-only needs -new, because a rotation keeps the rights of a key. Nothing was changed")
+        raise InvalidRequest(
+            "--read-only needs --new, because a rotation keeps the rights of a key. Nothing was changed"
+        )
 
 
 def _print_planned_key(flags: ApiKeyFlags, purpose: str, files: Collection[Path], *, is_rotation: bool) -> None:
@@ -255,7 +257,7 @@ def _get_key_display_name(key: ApiKey) -> str:
 def _require_unused_purpose(purpose: str, existing_keys: Sequence[ApiKey]) -> None:
     if purpose.casefold() in {_get_key_display_name(key).casefold() for key in existing_keys}:
         raise Conflict(
-            f"{purpose} already has an API key: omit -new to rotate it, or choose another name for the new key"
+            f"{purpose} already has an API key: omit --new to rotate it, or choose another name for the new key"
         )
 
 
@@ -266,7 +268,7 @@ def _reject_name_of_invited_user(config: Config, purpose: str) -> None:
         print(f"Storage can't be read. Check that no invited user is named {purpose}: acme-manager user list")
     elif purpose.casefold() in map(str.casefold, names):
         raise Conflict(
-            f"an invited user already has the name '{purpose}': run '{_PROGRAM} NAME -new' with another name"
+            f"an invited user already has the name '{purpose}': run '{_PROGRAM} NAME --new' with another name"
         )
 
 
@@ -301,7 +303,7 @@ def _find_key_by_purpose(keys: Sequence[ApiKey], purpose: str) -> ApiKey:
     if matches:
         raise Conflict(f"several API keys match: run 'acme-manager-server api-key NAME', where NAME is one of: {names}")
     raise NotFound(
-        f"there is no API key for '{purpose}'. The existing keys are for: {names}. To create a new key, add -new"
+        f"there is no API key for '{purpose}'. The existing keys are for: {names}. To create a new key, add --new"
     )
 
 
@@ -361,6 +363,6 @@ def replace_key_hash_in_config(config_text: str, old_hash: str, new_hash: str) -
     """Return the configuration text with every occurrence of `old_hash` replaced. Raises InvalidRequest."""
     changed = re.sub(rf"\b{old_hash}\b", new_hash, config_text, flags=re.IGNORECASE)
     if changed == config_text:
-        message = "the key's hash was not found as plain text in config.yml: remove the key, then create one with -new"
+        message = "the key's hash was not found as plain text in config.yml: remove the key, then create one with --new"
         raise InvalidRequest(message, "common")
     return changed

@@ -106,17 +106,17 @@ def _require_schedulable_storage(config: Config, *, has_service: bool) -> Embedd
 def _apply_flags(current: BackupConfig, flags: BackupScheduleFlags) -> BackupConfig:
     """Return the new settings. Raises ConfigInvalid."""
     if not all(path.strip() for path in flags.folder):
-        raise make_flag_error("-folder", "is empty: name a mounted folder, such as /mnt/nas")
+        raise make_flag_error("--folder", "is empty: name a mounted folder, such as /mnt/nas")
     folders = list(current.folders)
     for path in flags.remove_folder:
         folder = Path(path) if Path(path) in folders else backup_folders.name_backup_folder(path)
         if folder not in folders:
             configured = ", ".join(map(str, folders)) or "none"
-            raise make_flag_error("-remove-folder", f"'{path}' gets no backups. The folders are: {configured}")
+            raise make_flag_error("--remove-folder", f"'{path}' gets no backups. The folders are: {configured}")
         folders.remove(folder)
     folders += map(backup_folders.name_backup_folder, flags.folder)
     for recipient in flags.recipient:
-        parse_flag_value("-recipient", parse_recipient_key, recipient)
+        parse_flag_value("--recipient", parse_recipient_key, recipient)
     recipients = tuple(map(str.strip, flags.recipient)) or current.recipients
     return attrs.evolve(current, daily=True, folders=tuple(dict.fromkeys(folders)), recipients=recipients)
 
@@ -152,7 +152,7 @@ def _print_schedule(old: BackupConfig, new: BackupConfig, local_folder: Path) ->
     for folder in (local_folder, *new.folders):
         print(f"  {folder}")
     if not new.folders:
-        print("These backups are lost with the server's disk. To add a mounted folder, use -folder=/mnt/NAME.")
+        print("These backups are lost with the server's disk. To add a mounted folder, use --folder=/mnt/NAME.")
     if old.daily and new.recipients != old.recipients:
         print(f"Existing backups stay encrypted for {describe_recipients(old.recipients)}.")
     keys = "the storage secret and your private key" if new.recipients else "the storage secret"

@@ -65,7 +65,7 @@ from acme_manager.server.setup.other_node import is_node_serving_tls
 
 _CONFIG_HEADER = """\
 # ACME Manager configuration. Keep this file identical on all nodes. Reference: {manual}
-# Validate changes with: acme-manager-server -config-check -config-path={path}
+# Validate changes with: acme-manager-server --config-check --config-path={path}
 # The server reloads this file within 30 s.
 """
 _RESTRICTED_CA_NOTICE = """
@@ -91,7 +91,7 @@ def main(words: Sequence[str]) -> int:
     flags = parse_flags_or_exit(InitFlags, "acme-manager-server init", words)
     places = flags.installation_paths
     if flags.serve and flags.dry_run:
-        exit_with_usage_error("acme-manager-server init: -dry-run can't preview a running server: remove -serve")
+        exit_with_usage_error("acme-manager-server init: --dry-run can't preview a running server: remove --serve")
     if flags.serve and places.config.exists():
         _replace_process_with_server(places)
     exit_code = run_and_print_errors(lambda: _create_or_update_installation(flags))
@@ -104,7 +104,7 @@ def _replace_process_with_server(places: ServerInstallationPaths) -> NoReturn:
     """Run the server under this process ID, to which a container engine sends its signals."""
     sys.stdout.flush()
     program_word_count = len(sys.orig_argv) - len(sys.argv) + 1  # the interpreter, its options and the script
-    path_flags = [f"-config-path={places.config}", f"-env-config-path={places.env}"]
+    path_flags = [f"--config-path={places.config}", f"--env-config-path={places.env}"]
     os.execv(sys.executable, [*sys.orig_argv[:program_word_count], *path_flags])  # noqa: S606 restarts this program
 
 
@@ -143,7 +143,7 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         checks_passed = writer.verify_installation(issuer_name)
     else:
         print(
-            f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
+            f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init --help."
         )
         print(f"To rotate the admin API key: acme-manager-server api-key{places.path_flags_suffix}")
         if os.path.lexists(locate_initial_entries(places)):
@@ -238,7 +238,7 @@ class ServerConfigWriter:
         questions = self.questions
         if questions.flags.no_issuer or questions.is_private_ca_only():
             return questions.flags.contact, {}, ChallengeAnswers()
-        questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
+        questions.get_issuer_name_from_flags()  # rejects invalid --issuer and --ca flags before the first question
         contact = questions.ask_contact_email()
         issuer_name, ca_settings = questions.ask_ca_settings({})
         if not ca_settings:
@@ -283,7 +283,7 @@ class ServerConfigWriter:
         path = self.places.config
         if flags.storage:
             raise make_flag_error(
-                "-storage",
+                "--storage",
                 "init can't change existing storage. To migrate the data, see "
                 f"{locate_manual_page('installation/embedded-storage.md')}",
             )
@@ -361,12 +361,12 @@ class ServerConfigWriter:
         name = self.questions.get_issuer_name_from_flags() or (acme_names[0] if len(acme_names) == 1 else "")
         if not (issuers or self.questions.flags.ca):
             raise make_flag_error(
-                "-ca",
+                "--ca",
                 "is missing: config.yml has no issuer to change, so name the CA to add. To change a stored issuer or "
                 "stored DNS credentials, use the web UI, 'acme-manager issuer update' or 'acme-manager dns update'",
             )
         if not name:
-            raise make_flag_error("-issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
+            raise make_flag_error("--issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
         configured_issuers = [issuer for issuer in issuers.values() if issuer]
         challenges = ({key: issuer[key] for key in _CHALLENGE_KEYS if issuer.get(key)} for issuer in configured_issuers)
         inherited = next(filter(None, challenges), {})
@@ -402,8 +402,8 @@ class ServerConfigWriter:
         if challenge and not (current or flags.challenge):
             settings |= challenge
             change_command = (
-                f"acme-manager-server init -issuer={questions.get_issuer_name_from_flags()} "
-                f"-challenge=…{self.places.path_flags_suffix}"
+                f"acme-manager-server init --issuer={questions.get_issuer_name_from_flags()} "
+                f"--challenge=…{self.places.path_flags_suffix}"
             )
             print(
                 "The new issuer uses the same domain validation method as the existing issuer. "
@@ -455,7 +455,7 @@ class ServerConfigWriter:
                 print()
                 trio.run(check_provider, config, Flags(), f"{provider}:{domain}")
         except AcmeManagerError as error:
-            retry = f"acme-manager-server init -issuer={issuer_name} -domain={domain}{self.places.path_flags_suffix}"
+            retry = f"acme-manager-server init --issuer={issuer_name} --domain={domain}{self.places.path_flags_suffix}"
             print(
                 f"\n{error}\nCheck the DNS provider's credentials and settings in {self.places.env}, then run: {retry}"
             )
@@ -491,7 +491,7 @@ def offer_to_start_service(places: ServerInstallationPaths, dialogue: SettingPro
     if not places.has_systemd_service:
         return False
     default = "yes" if dialogue.is_interactive else "no"
-    if not dialogue.ask_setting("-start", "Start the server now?", parse_yes_or_no, answer=answer, default=default):
+    if not dialogue.ask_setting("--start", "Start the server now?", parse_yes_or_no, answer=answer, default=default):
         return False
     print("\nStarting the server …", flush=True)
     run_host_command(["systemctl", "enable", "--now", "acme-manager"])
@@ -506,8 +506,8 @@ def _add_tls_to_config(config_text: str, config: Config) -> str:
     if any(map(is_node_serving_tls, list_remote_member_hosts(config.common.ring_members))):
         raise make_setting_error(
             "tls",
-            "other nodes already use TLS. Instead of running init -tls, copy the 'tls' section of config.yml and "
-            "any -server.tls-* flags from one of those nodes to this node",
+            "other nodes already use TLS. Instead of running init --tls, copy the 'tls' section of config.yml and "
+            "any --server.tls-* flags from one of those nodes to this node",
         )
     print(
         "Plain HTTP keeps working after TLS is enabled. The Overview page in the web UI lists the clients that "
@@ -524,7 +524,7 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
         return {}
     if config.embedded is None:
         raise make_flag_error(
-            "-house-ca" if flags.house_ca else "-private-ca",
+            "--house-ca" if flags.house_ca else "--private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
             f"instead: see {locate_manual_page('certificates/vault-pki.md')}",
         )
@@ -602,8 +602,8 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
     for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
         if result.ok is False and issuer is not None:
             raise make_flag_error(
-                "-names",
-                f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with -check=false. "
+                "--names",
+                f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with --check=false. "
                 f"{dns_hint}, and you can skip the check",
             )
         print(": ".join(filter(None, (result.detail, result.remedy))))

@@ -22,7 +22,7 @@ _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in wit
 {first_step} Its page shows an install command for nginx, Apache, HAProxy or Caddy.
 To migrate a host from certbot, acme.sh or lego, click "Add a host" on the Hosts page instead.
 {secret}
-This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
     {pin}
 
@@ -38,7 +38,7 @@ restore needs storage.secret and one backup file. Settings > Backups shows how t
 
     docker cp CONTAINER:{config_dir} acme-manager-config
 
-This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
     {pin}
 """
@@ -49,11 +49,11 @@ Keep the storage secret off this machine, for example in a password manager:
 
 A restore needs that secret and one backup file. The daily backups are on this disk, so add a mounted folder:
 
-    acme-manager-server backup-schedule -folder=/mnt/nas{flags}
+    acme-manager-server backup-schedule --folder=/mnt/nas{flags}
 """
 _SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
-for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}
+for a DNS name of this server: acme-manager-server init --names=acme.example.com{flags}
 Do that before you add hosts. Otherwise, agents use this IP address, and lose contact if the address changes."""
 _CERTIFICATE_PENDING_NOTICE = (
     "The browser will show a certificate warning until the CA has issued the server's certificate."

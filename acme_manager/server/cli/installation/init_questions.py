@@ -54,7 +54,7 @@ _MAX_VARIABLE_PROMPTS = 9  # with more variables, the user first selects which t
 CA_DIRECTORY_URLS = {name: ca.ca_dir_url for name, ca in KNOWN_CAS.items()}
 _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
 """The names of the private CA's issuers, by role (services/private_ca/builtin_ca.py)."""
-_LEGACY_PRIVATE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with -house-ca
+_LEGACY_PRIVATE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with --house-ca
 CA_URLS_REQUIRING_EAB = frozenset(ca.ca_dir_url for ca in KNOWN_CAS.values() if ca.requires_eab)
 """The CAs known to require External Account Binding. Used when the CA is not contacted."""
 _GENERIC_HOST_LABELS = frozenset({"acme", "api", "ca", "pki", "www"})  # unsuitable as issuer names
@@ -81,14 +81,14 @@ def derive_issuer_name(directory_url: str) -> str:
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class InitFlags(NewKeyFlags):
-    """The flags of `init`, which replace its questions. Secrets come from the environment or `-variables`."""
+    """The flags of `init`, which replace its questions. Secrets come from the environment or `--variables`."""
 
     contact: str = flag("contact", "", "Contact email address for the account at the CA.")
     ca: str = flag(
         "ca",
         "",
         f"ACME CA to use: {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory. {NO_ACME_CA} sets up a new "
-        "server with only a private CA. To keep an existing root CA, use -no-issuer instead.",
+        "server with only a private CA. To keep an existing root CA, use --no-issuer instead.",
     )
     no_issuer: bool = flag(
         "no-issuer", False, "Set up a new server without a CA. Administrators add issuers while the server runs."
@@ -106,7 +106,9 @@ class InitFlags(NewKeyFlags):
         "Key ID for External Account Binding (EAB). Put the HMAC key in the environment variable EAB_HMAC.",
     )
     challenge: str = flag(
-        "challenge", "", f"Domain validation method: {HTTP_01}, or a DNS provider from 'acme-manager-server -dns.list'."
+        "challenge",
+        "",
+        f"Domain validation method: {HTTP_01}, or a DNS provider from 'acme-manager-server --dns.list'.",
     )
     domain: str = flag("domain", "", "Domain for testing the DNS provider: a TXT record is created and deleted again.")
     storage: str = flag(
@@ -123,7 +125,7 @@ class InitFlags(NewKeyFlags):
     house_ca: bool = flag(
         "house-ca",
         False,
-        "Create a private CA, as -private-ca does, but name the issuers house-servers and house-clients. "
+        "Create a private CA, as --private-ca does, but name the issuers house-servers and house-clients. "
         "Only needed if your setup already uses these names.",
         common=False,
     )
@@ -159,7 +161,7 @@ class InitFlags(NewKeyFlags):
         "the configuration.",
     )
     check: bool = flag(
-        "check", True, "Test the settings against the CA, storage and the DNS provider. -check=false skips the tests."
+        "check", True, "Test the settings against the CA, storage and the DNS provider. --check=false skips the tests."
     )
     dry_run: bool = flag(
         "dry-run",
@@ -169,11 +171,11 @@ class InitFlags(NewKeyFlags):
     )
 
     def reject_conflicts_with_no_issuer(self) -> None:
-        """Raise ConfigInvalid if -no-issuer is combined with a flag that configures an issuer."""
+        """Raise ConfigInvalid if --no-issuer is combined with a flag that configures an issuer."""
         issuer_flags = (self.ca, self.ca_bundle, self.issuer, self.eab_kid, self.challenge, self.domain)
         if self.no_issuer and (any(issuer_flags) or self.wants_private_ca):
             raise make_flag_error(
-                "-no-issuer", "can't be used with flags that configure a CA or a challenge: remove these flags"
+                "--no-issuer", "can't be used with flags that configure a CA or a challenge: remove these flags"
             )
 
     @property
@@ -185,12 +187,12 @@ class InitFlags(NewKeyFlags):
 
     @property
     def wants_private_ca(self) -> bool:
-        """Whether -private-ca, its older form -house-ca, or -ca=none is set."""
+        """Whether --private-ca, its older form --house-ca, or --ca=none is set."""
         return self.private_ca or self.house_ca or self.declines_acme_ca
 
     @property
     def declines_acme_ca(self) -> bool:
-        """Whether -ca=none is set."""
+        """Whether --ca=none is set."""
         return self.ca.lower() == NO_ACME_CA
 
     @property
@@ -242,11 +244,11 @@ class InitQuestionnaire:
     prefers_storage: bool  # for issuers and DNS credentials, instead of files
 
     def get_issuer_name_from_flags(self) -> str:
-        """Return the issuer name from -issuer or -ca, or an empty string if neither is set. Raises ConfigInvalid."""
+        """Return the issuer name from --issuer or --ca, or an empty string if neither is set. Raises ConfigInvalid."""
         if self.flags.issuer:
-            return parse_flag_value("-issuer", self._validate_issuer_name, self.flags.issuer)
+            return parse_flag_value("--issuer", self._validate_issuer_name, self.flags.issuer)
         return (
-            parse_flag_value("-ca", lambda text: derive_issuer_name(parse_ca_directory_url(text)), self.flags.ca)
+            parse_flag_value("--ca", lambda text: derive_issuer_name(parse_ca_directory_url(text)), self.flags.ca)
             if self.flags.ca
             else ""
         )
@@ -258,8 +260,8 @@ class InitQuestionnaire:
             return flags.wants_private_ca and not flags.has_issuer_flags and not self.dialogue.is_interactive
         if any((flags.ca_bundle, flags.issuer, flags.eab_kid, flags.challenge, flags.domain)):
             raise make_flag_error(
-                "-ca",
-                f"{NO_ACME_CA} can't be used with -ca-bundle, -issuer, -eab-kid, -challenge or -domain, which "
+                "--ca",
+                f"{NO_ACME_CA} can't be used with --ca-bundle, --issuer, --eab-kid, --challenge or --domain, which "
                 "configure an ACME CA: remove these flags",
             )
         return True
@@ -269,7 +271,7 @@ class InitQuestionnaire:
         question = "Contact email address for your account at the CA"
         return {
             "contact": self.dialogue.ask_setting(
-                "-contact", question, self._validate_email_address, answer=self.flags.contact
+                "--contact", question, self._validate_email_address, answer=self.flags.contact
             )
         }
 
@@ -284,7 +286,7 @@ class InitQuestionnaire:
         )
         answer = self.flags.ca or current.get("ca_dir_url", "")
         issuer = self.dialogue.ask_setting(
-            "-ca",
+            "--ca",
             question,
             lambda text: None if text.lower() == NO_ACME_CA else self._build_and_probe_issuer(text, current),
             answer=answer,
@@ -302,19 +304,19 @@ class InitQuestionnaire:
         return issuer.name, settings
 
     def _build_and_probe_issuer(self, name_or_url: str, current: Mapping[str, Any]) -> IssuerConfig:
-        """Return the issuer for a CA, with `eab` set if it requires EAB. Contacts the CA unless -check=false is set."""
+        """Return the issuer for a CA, with `eab` set if it requires EAB. Contacts the CA unless --check is false."""
         url = parse_ca_directory_url(name_or_url)
         bundle = self.flags.ca_bundle or current.get("ca_bundle", "")
         name = self.flags.issuer or derive_issuer_name(url)
         if url not in CA_DIRECTORY_URLS.values() and self.dialogue.is_interactive and not current:
             bundle = bundle or prompt_until_valid(
-                "-ca-bundle",
+                "--ca-bundle",
                 "File with the root certificate of the CA's HTTPS endpoint (Enter: use the system's trust store)",
                 str,
                 "",
             )
             name = self.flags.issuer or prompt_until_valid(
-                "-issuer",
+                "--issuer",
                 "Issuer name for this CA, used in API requests and in the web UI",
                 self._validate_issuer_name,
                 name,
@@ -322,7 +324,7 @@ class InitQuestionnaire:
         try:
             trusted_bundle = readers.read_ca_file_path(str(Path(bundle).absolute())) if bundle else None
         except ValueError as error:
-            raise ValueError(f"the CA's root certificate (-ca-bundle={bundle}) {error}") from None
+            raise ValueError(f"the CA's root certificate (--ca-bundle={bundle}) {error}") from None
         issuer = IssuerConfig(name=name, ca_dir_url=url, ca_bundle=trusted_bundle)
         if not self.flags.check:
             return attrs.evolve(issuer, eab=url in CA_URLS_REQUIRING_EAB)
@@ -330,14 +332,14 @@ class InitQuestionnaire:
             requires_eab = trio.run(ca_requires_eab, issuer, self.dialogue.variables)
         except (IssuanceFailed, IssuerUnavailable) as error:  # name the flags: config.yml doesn't exist yet
             message = str(error).replace(f" {IN_CONFIG_FILE_HINT}", "")
-            error.args = (message.replace("its ca_dir_url", "-ca").replace("ca_bundle", "-ca-bundle"),)
+            error.args = (message.replace("its ca_dir_url", "--ca").replace("ca_bundle", "--ca-bundle"),)
             raise
         print(f"The ACME directory {url} is reachable.")
         return attrs.evolve(issuer, eab=requires_eab)
 
     def _ask_eab_credentials(self) -> Settings:
         question = "This CA requires External Account Binding (EAB). Enter the EAB key ID from the CA's portal"
-        kid = self.dialogue.ask_setting("-eab-kid", question, str, answer=self.flags.eab_kid)
+        kid = self.dialogue.ask_setting("--eab-kid", question, str, answer=self.flags.eab_kid)
         return {
             "kid": kid,
             "hmac": self.dialogue.ask_setting("EAB_HMAC", "EAB HMAC key from the CA's portal", readers.read_base64url),
@@ -356,7 +358,7 @@ class InitQuestionnaire:
             if name not in existing_variables
         }
         provider = self.dialogue.ask_setting(
-            "-challenge",
+            "--challenge",
             question,
             lambda text: None if text == HTTP_01 else SelectedDnsProvider(text, registry),
             answer=self.flags.challenge,
@@ -393,7 +395,7 @@ class InitQuestionnaire:
         return ChallengeAnswers({"dns_challenge": provider.name}, proxy_variables | new_variables)
 
     def collect_new_provider_variables(self, provider: str, existing_variables: Mapping[str, str]) -> dict[str, str]:
-        """Return the provider's variables from -variables that are not set yet. Print the names of conflicting ones."""
+        """Return the provider's variables from --variables that are not set yet. Print the conflicting names."""
         provided_variables = SelectedDnsProvider(provider, build_dns_provider_registry()).filter_relevant_variables(
             self.dialogue.variables
         )
@@ -467,7 +469,7 @@ class InitQuestionnaire:
         if EMBEDDED not in storage:
             if is_required:
                 raise make_flag_error(
-                    "-storage",
+                    "--storage",
                     f"must be {EMBEDDED} for a server with only a private CA. To use a PKI engine in Vault instead, "
                     f"see {locate_manual_page('certificates/vault-pki.md')}",
                 )
@@ -476,7 +478,7 @@ class InitQuestionnaire:
             return self.flags.private_issuers
         question = "Also create a private CA, for mutual TLS and internal names? (yes or no)"
         answer = "yes" if self.flags.wants_private_ca else ""
-        if not self.dialogue.ask_setting("-private-ca", question, parse_yes_or_no, answer=answer, default="no"):
+        if not self.dialogue.ask_setting("--private-ca", question, parse_yes_or_no, answer=answer, default="no"):
             return {}
         return self.flags.private_issuers
 
@@ -494,7 +496,7 @@ class InitQuestionnaire:
             return ""
 
         url = self.dialogue.ask_setting(
-            "-storage", question, parse_storage_choice, answer=self.flags.storage, default=EMBEDDED
+            "--storage", question, parse_storage_choice, answer=self.flags.storage, default=EMBEDDED
         )
         if not url:
             return {EMBEDDED: {"path": str(places.storage_dir), "secret_file": str(places.storage_secret_file)}}
@@ -521,10 +523,10 @@ class InitQuestionnaire:
         def parse_dns_names(text: str) -> Sequence[str]:
             return () if text.lower() in _EMPTY_ANSWERS else read_server_names(text.replace(",", " ").split())
 
-        return self.dialogue.ask_setting("-names", question, parse_dns_names, answer=self.flags.names, default="")
+        return self.dialogue.ask_setting("--names", question, parse_dns_names, answer=self.flags.names, default="")
 
     def ask_heartbeat_settings(self) -> Settings:
-        """Ask for the heartbeat URL if -heartbeat is set, and return the settings for the `common` section."""
+        """Ask for the heartbeat URL if --heartbeat is set, and return the settings for the `common` section."""
         if not self.flags.heartbeat:
             return {}
         question = f"URL of the heartbeat monitor, or {readers.NO_HEARTBEAT_URL} to send no heartbeats"
@@ -536,7 +538,7 @@ class InitQuestionnaire:
         question = (
             "Domain for testing the DNS provider; a TXT record is created and deleted again (Enter: skip the test)"
         )
-        return self.dialogue.ask_setting("-domain", question, str, answer=self.flags.domain, default="")
+        return self.dialogue.ask_setting("--domain", question, str, answer=self.flags.domain, default="")
 
     def _validate_issuer_name(self, text: str) -> str:
         if re.search(r"[\s/]", text):

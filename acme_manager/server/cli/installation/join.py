@@ -106,7 +106,9 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     cluster_node = UnauthenticatedNodeClient(host)
     node_name = flags.instance_id or socket.gethostname()
     if any(member.id == node_name for member in cluster_node.fetch_live_members()):
-        raise Conflict(f"the cluster already has a node '{node_name}': rename this host or pass -ring.instance-id=NAME")
+        raise Conflict(
+            f"the cluster already has a node '{node_name}': rename this host or pass --ring.instance-id=NAME"
+        )
     if flags.dry_run:
         _print_dry_run(places, node_name)
         return 0
@@ -116,7 +118,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     bundle = msgspec.json.decode(code.decrypt(cluster_node.redeem_invitation(code.id)), type=NodeConfigBundle)
     written_paths = bundle.write_files(places)
     current_flags = places.read_service_flags()
-    instance_flags = [f"-ring.instance-id={node_name}"] if flags.instance_id else []
+    instance_flags = [f"--ring.instance-id={node_name}"] if flags.instance_id else []
     required_flags = [*bundle.relocate_flags(places), *instance_flags]
     flags_to_add = [] if set(required_flags) <= set(current_flags) else required_flags
     flags_saved = bool(flags_to_add) and places.write_service_flags_if_unset(flags_to_add)
@@ -135,7 +137,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
             "\nThis host has storage data from an earlier installation. So that the host can join the cluster, "
             "the old data is moved to the directory shown below. Nothing is deleted."
         )
-        storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
+        storage.main(["reset", f"--config-path={places.config}", f"--env-config-path={places.env}"])
     if config.backup.folders:
         print(
             f"To copy this node's backups to {', '.join(map(str, config.backup.folders))}, mount the folders, and "
@@ -154,8 +156,8 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
         print(
             f"None of the addresses in common.ring_members belongs to this host: "
             f"{', '.join(config.common.ring_members)}\nAdd this host's address to that list on all nodes. Behind NAT "
-            "(only supported with Vault storage), set -ring.memberlist.bind-addr=0.0.0.0 and "
-            f"-ring.instance-addr=PUBLIC_ADDRESS{location_hint}."
+            "(only supported with Vault storage), set --ring.memberlist.bind-addr=0.0.0.0 and "
+            f"--ring.instance-addr=PUBLIC_ADDRESS{location_hint}."
         )
     is_ready = bool(own_addresses) and not missing_files and (flags_saved or not flags_to_add)
     if is_ready and offer_to_start_service(places, SettingPrompter()):

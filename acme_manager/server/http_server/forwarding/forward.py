@@ -405,7 +405,7 @@ class LeaderForwarder:
         except httpx.InvalidURL as error:
             raise NotLeader(
                 f"the leader '{leader}' advertises the invalid API URL '{advertised_url}' ({error}): correct "
-                "-server.advertise-url on that node",
+                "--server.advertise-url on that node",
                 leader,
             ) from error
         if self._tls.server_context and not self._tls.allows_plain_http and url.scheme != "https":
@@ -485,7 +485,7 @@ class LeaderForwarder:
                 }
             reason = (  # TLS 1.3 does not report this, but the leader is probably as strict as this node
                 f"the leader '{leader}' does not accept this node's TLS certificate as a client certificate "
-                f"({self._tls.client_auth_error}). Use a certificate from the CA in -server.tls-client-ca-file that "
+                f"({self._tls.client_auth_error}). Use a certificate from the CA in --server.tls-client-ca-file that "
                 "allows client authentication"
             )
             return {READINESS_COMPONENT: reason}
@@ -501,7 +501,7 @@ class LeaderForwarder:
         if status == 200:
             return {READINESS_COMPONENT: None}
         problem = f"the health check {url} of the leader '{leader}' returned status {status}"
-        return {READINESS_COMPONENT: f"{problem}: check the leader's log and its -server.advertise-url"}
+        return {READINESS_COMPONENT: f"{problem}: check the leader's log and its --server.advertise-url"}
 
 
 def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:

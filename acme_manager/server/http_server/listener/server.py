@@ -229,8 +229,8 @@ class AdditionalTlsListener(msgspec.Struct, frozen=True, kw_only=True):
     get_ssl_context: Callable[[], Awaitable[ssl.SSLContext | None]]
 
 
-_TLS_ALPN_FLAG = "-server.tls-alpn-address"
-_TRUSTED_PROXIES_FLAG = "-server.proxy-protocol-from"
+_TLS_ALPN_FLAG = "--server.tls-alpn-address"
+_TRUSTED_PROXIES_FLAG = "--server.proxy-protocol-from"
 _MAX_REQUEST_HEAD_BYTES = 32 * 1024
 _LISTEN_BACKLOG = 1024
 _MIN_IDLE_TIMEOUT_SECONDS = 650.0  # proxies keep idle connections for up to 600 s (Google Cloud)
@@ -366,7 +366,7 @@ async def _open_listening_sockets(flag: str, address: str) -> list[trio.SocketLi
 def build_ring_settings(config: Configuration, flags: Flags) -> RingSettings:
     """Return this node's gossip settings.
 
-    Raises ConfigInvalid for any flag that prevents a server from starting, so `-config-check` also calls this function.
+    Raises ConfigInvalid for any flag that keeps a server from starting, so `--config-check` also calls this function.
     """
     _parse_ip_networks(_TRUSTED_PROXIES_FLAG, flags.proxy_protocol_from)
     for flag, address in ((LISTEN_ADDRESS, flags.listen_address), (_TLS_ALPN_FLAG, flags.tls_alpn_address or ":0")):
@@ -401,7 +401,7 @@ def compute_advertised_url(flags: Flags, ring_host: str, *, is_clustered: bool, 
     elif is_clustered and is_loopback(host) and not is_loopback(ring_host):
         message = (
             f"other nodes can't reach the loopback address {host}: listen on another address, or set "
-            "-server.advertise-url to the URL of the proxy in front of this node"
+            "--server.advertise-url to the URL of the proxy in front of this node"
         )
         raise make_flag_error(LISTEN_ADDRESS, message)
     return f"{'https' if uses_tls else 'http'}://{join_host_port(host, port)}"
@@ -416,5 +416,7 @@ def is_api_reachable_from_other_hosts(flags: Flags) -> bool:
 def _validate_advertise_url(text: str) -> str:
     url = urlsplit(text)
     if url.scheme not in {"http", "https"} or not url.hostname or url.path.strip("/") or url.query or url.fragment:
-        raise make_flag_error("-server.advertise-url", f"'{text}' is not a URL such as https://node-1.example.com:8989")
+        raise make_flag_error(
+            "--server.advertise-url", f"'{text}' is not a URL such as https://node-1.example.com:8989"
+        )
     return text.rstrip("/")

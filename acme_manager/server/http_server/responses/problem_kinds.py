@@ -288,7 +288,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "body-too-slow",
         "The request body did not arrive in time",
         "Check your network connection, and submit the request again.",
-        "The server flag `-server.http-read-timeout` sets the time limit.",
+        "The server flag `--server.http-read-timeout` sets the time limit.",
     ),
     MethodNotAllowed: HttpProblemKind(
         405,

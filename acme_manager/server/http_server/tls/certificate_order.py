@@ -38,7 +38,7 @@ _CHECK_INTERVAL_SECONDS = 10.0
 
 UNENCRYPTED_API_RISK = "anyone on the network path can read tokens, API keys and private keys"
 UNENCRYPTED_API_REMEDY = (
-    "run 'acme-manager-server init -tls', or set tls.allow_plain_http if a proxy or VPN encrypts the traffic"
+    "run 'acme-manager-server init --tls', or set tls.allow_plain_http if a proxy or VPN encrypts the traffic"
 )
 
 

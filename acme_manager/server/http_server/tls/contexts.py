@@ -43,9 +43,9 @@ LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
 
 _NO_CHECK_TIME = 0x200000  # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for
 _FLAG_BY_SETTING: Mapping[str, str] = {
-    "cert_file": "-server.tls-cert-file",
-    "key_file": "-server.tls-key-file",
-    "client_ca_file": "-server.tls-client-ca-file",
+    "cert_file": "--server.tls-cert-file",
+    "key_file": "--server.tls-key-file",
+    "client_ca_file": "--server.tls-client-ca-file",
 }
 
 

@@ -230,7 +230,7 @@ class SwimMembership:
         if alive_nodes and all(reasons):
             raise IncompatibleProtocol(
                 f"'{alive_nodes[0].name}' and its peers can't be in the same ring as this node: {reasons[0]};"
-                " all nodes have to be started with the same -ring.memberlist.delegate-version"
+                " all nodes have to be started with the same --ring.memberlist.delegate-version"
             )
 
     def _merge_remote_node(self, node: PushPullNodeState | Member, now: float) -> None:

@@ -108,7 +108,7 @@ class MemberClaimRules:
             addresses = " and ".join(join_host_port(*address) for address in (existing.address, claim.address))
             self._reject_claim(
                 claim.node,
-                f"conflicting address: {addresses} have this name; give each node a unique -ring.instance-id",
+                f"conflicting address: {addresses} have this name; give each node a unique --ring.instance-id",
                 source,
             )
         elif claim.node == state.name:

@@ -445,7 +445,7 @@ class BackupRestorer:
             raise Conflict(
                 f"storage already has secrets ({len(existing_keys)}) below {' and '.join(self.prefixes.values())}, "
                 f"such as {existing_keys[0]}. Restore into empty storage (see backup.md in the manual), or stop all "
-                "nodes and add -backup.replace to erase the existing data"
+                "nodes and add --backup.replace to erase the existing data"
             )
         if (
             is_backup_empty
@@ -584,7 +584,7 @@ class LastBackupMonitor:
         self.is_loaded = False
         self._daily_record: LastBackupRecord | None = None
         timestamp_help = "Unix time of the last scheduled backup; 0 if there has been none"
-        interval_help = "Expected seconds between scheduled backups: one day, or -backup.interval"
+        interval_help = "Expected seconds between scheduled backups: one day, or --backup.interval"
         self._timestamp_gauge = Gauge(
             f"{METRIC_PREFIX}_backup_last_success_timestamp_seconds", timestamp_help, registry=registry
         )

@@ -63,13 +63,13 @@ def unlock_key_file(content: bytes, passphrase: str) -> bytes:
         return content
     if not passphrase:
         raise InvalidRequest(
-            "is protected by a passphrase: set -backup.passphrase-file to a file that contains the passphrase"
+            "is protected by a passphrase: set --backup.passphrase-file to a file that contains the passphrase"
         )
     try:
         return bytes(protected.decrypt(content, passphrase))
     except pyrage.DecryptError:
         raise InvalidRequest(
-            "can't be read with the passphrase in -backup.passphrase-file: check that the passphrase belongs to this "
+            "can't be read with the passphrase in --backup.passphrase-file: check that the passphrase belongs to this "
             "key"
         ) from None
 

@@ -299,7 +299,7 @@ class ScannedSecret(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def cleanup_rules_from_flags(flags: Flags, issuers: Iterable[str]) -> CleanupRules:
-    """Return the rules that the `-cleanup.*` flags set."""
+    """Return the rules that the `--cleanup.*` flags set."""
     return CleanupRules(
         window=timedelta(days=flags.cleanup_cert_expire_days),
         last_version=flags.cleanup_cert_revoke_last_version,

@@ -172,7 +172,7 @@ def _build_leaked_key_tracker(deps: NodeDeps, orders: OrderServices, revoked: Re
 
 
 def build_storage_cleanup(deps: NodeDeps, revoker: Revoker, impact: ImpactAnalyzer, audit: AuditLog) -> StorageCleanup:
-    """Create the storage cleanup. It is scheduled only with `-cleanup`; otherwise it is available on demand."""
+    """Create the storage cleanup. It is scheduled only with `--cleanup`; otherwise it is available on demand."""
     context = deps.context
     flags = deps.context.flags
     cleanup = StorageCleanup(

@@ -34,7 +34,7 @@ class CrlAddition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExpiredSerials(msgspec.Struct, frozen=True, kw_only=True):
-    """Serial numbers that have left a CRL because their certificates expired, or by `-drop-revocations`."""
+    """Serial numbers that have left a CRL because their certificates expired, or by `--drop-revocations`."""
 
     serials: str  # in hex, separated by spaces: OpenBao limits the number of strings in a request
     noticed_at: datetime

@@ -43,7 +43,7 @@ def use_persistent_node_name(config: Config, flags: Flags) -> Iterator[Flags]:
             except OSError as error:
                 _log.warning(
                     "can't keep this node's name in its data directory, so the name changes with the container. Set "
-                    "the container's host name, or -ring.instance-id",
+                    "the container's host name, or --ring.instance-id",
                     path=str(folder / _FILE_NAME),
                     error=error.strerror,
                 )

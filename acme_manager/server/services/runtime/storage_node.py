@@ -121,7 +121,7 @@ async def _build_detached_node(embedded: EmbeddedConfig, flags: Flags, folder: S
     if marker is not None and not marker.alone and not flags.ring_force_new_cluster:
         raise EmbeddedStorageUnusable(
             f"{folder.path} has the data of a cluster member, which can't run without the other members. Use an empty "
-            "volume, or add -ring.force-new-cluster to continue from this data alone; all other nodes then need empty "
+            "volume, or add --ring.force-new-cluster to continue from this data alone; all other nodes then need empty "
             "volumes"
         )
     return node
@@ -143,7 +143,7 @@ async def resolve_storage_node_address(embedded: EmbeddedConfig, flags: Flags) -
     member = await _find_own_member(embedded.members, ring.host)
     if member is None:
         raise _invalid_members_error(
-            f"must include this node's address, {ring.host} (-ring.instance-addr), or its host name, "
+            f"must include this node's address, {ring.host} (--ring.instance-addr), or its host name, "
             f"{socket.gethostname()}"
         )
     return make_address(
@@ -155,7 +155,7 @@ def _get_pod_name(flags: Flags) -> str:
     name = get_node_name(flags).partition(".")[0].lower()
     if not _POD_NAME.fullmatch(name):
         raise make_flag_error(
-            "-ring.instance-id",
+            "--ring.instance-id",
             f"must be the name of a StatefulSet's pod, like acme-manager-0, not '{name}', because "
             "storage.embedded.kubernetes is set",
         )
@@ -195,7 +195,7 @@ async def _resolve_seed_addresses(host: str, seeds: Collection[Seed]) -> Sequenc
         if seed.lookup is SeedLookup.SERVICE or len(addresses) > 1:
             raise _invalid_members_error(
                 f"is missing: list the addresses of all nodes in this setting, because '{seed}' in "
-                "-ring.join-members can resolve to several nodes"
+                "--ring.join-members can resolve to several nodes"
             )
         hosts.append(addresses[0][0] if addresses else seed.host)
     return hosts

@@ -1,7 +1,8 @@
 # Installs the ACME Manager agent, then runs `acme-manager-client setup`, which asks before it changes anything.
-# Pass flags to setup after `sudo sh -s --`. Without a terminal, pass -yes.
+# Pass flags to setup after `sudo sh -s --`. Without a terminal, pass --yes.
 # The server also sets these variables: code, web_server and migrate.
 
+# Asked with a single dash, agents of all versions list the flags of setup with a single dash.
 knows_target() {
   acme-manager-client setup -help 2>/dev/null | grep -A 1 '^  -target ' | grep -qF -e " $target," -e " $target."
 }
@@ -33,7 +34,7 @@ main() {
     require_package
     install_package
     mkdir -p /etc/acme-manager/set-ups
-    : >/etc/acme-manager/set-ups/installed # `setup -undo` removes the package again
+    : >/etc/acme-manager/set-ups/installed # `setup --undo` removes the package again
   elif ! acme-manager-client -help 2>/dev/null | grep -q '^  setup '; then
     require_package
     install_package
@@ -51,14 +52,14 @@ main() {
       echo "This host has agent $installed, and the server offers $version. See the Hosts page for the upgrade command." >&2
     fi
   fi
-  [ -z "$client_cert" ] || set -- -client.tls-cert-file="$client_cert" -client.tls-key-file="$client_key" "$@"
-  [ -z "$web_server" ] || [ "${target:-web-server}" != web-server ] || set -- -web-server="$web_server" "$@"
+  [ -z "$client_cert" ] || set -- --client.tls-cert-file="$client_cert" --client.tls-key-file="$client_key" "$@"
+  [ -z "$web_server" ] || [ "${target:-web-server}" != web-server ] || set -- --web-server="$web_server" "$@"
   if [ -n "$migrate" ]; then
     ! lacks_feature || fail "The agent from this server's packages $lack. Upgrade acme-manager-client-packages on the server, and run the command again."
-    set -- -migrate "$@"
+    set -- --migrate "$@"
   fi
   export ACME_MANAGER_CODE="$code"
-  acme-manager-client setup -server="$url" -pinned-key="$pin" "$@"
+  acme-manager-client setup --server="$url" --pinned-key="$pin" "$@"
 }
 
 main "$@"

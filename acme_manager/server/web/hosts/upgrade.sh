@@ -1,11 +1,11 @@
 # Upgrades the agent of ACME Manager to the version that the server offers. It never installs an older version.
-# With `sudo sh -s -- -dry-run`, it only compares the versions.
+# With `sudo sh -s -- --dry-run`, it only compares the versions.
 
 main() {
   prepare "$@"
   case $other_flag in
     "" | -yes | --yes) ;; # the script asks no questions
-    *) fail "The upgrade has no flag $other_flag, so nothing was changed. To only compare the versions, pass -dry-run." ;;
+    *) fail "The upgrade has no flag $other_flag, so nothing was changed. To only compare the versions, pass --dry-run." ;;
   esac
   installed=$(installed_version)
   [ -n "$installed" ] || fail "acme-manager-client is not installed as a package on this host. Upgrade it the way it was installed: $url/ui/manual/operations/upgrade.html#upgrade-agents"

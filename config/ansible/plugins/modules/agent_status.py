@@ -71,7 +71,7 @@ def require_readable_certificates(module: AnsibleModule, rows: Mapping[str, Any]
 def read_status(module: AnsibleModule) -> tuple[dict[str, Any], list[str]]:
     """Return the rows of the status by certificate, and the reasons to keep waiting."""
     state = module.params["state"]
-    exit_code, output, error = run_command(module, ["acme-manager-client", "status", "-json"])
+    exit_code, output, error = run_command(module, ["acme-manager-client", "status", "--json"])
     if not output:
         return {}, [error.strip()]
     rows = {row["certificate"]: row for row in json.loads(output)}

@@ -16,7 +16,7 @@ from ansible_collections.acme_manager.deploy.plugins.module_utils.service import
 DOCUMENTATION = """
 module: service_config
 short_description: Configure the server or the agent (internal)
-description: Writes the files of a service if the program's C(-config-check) accepts them.
+description: Writes the files of a service if the program's C(--config-check) accepts them.
 author: The developers of ACME Manager
 options:
   service: {description: The systemd service., type: str, choices: [acme-manager, acme-manager-client], required: true}
@@ -24,7 +24,7 @@ options:
   variables: {description: Environment variables in the format of C(.env)., type: str, required: true}
   flags: {description: The service's flags., type: list, elements: str, required: true}
   backup: {description: Whether to keep a copy of each replaced file., type: bool, default: false}
-  validate: {description: Whether to run C(-config-check)., type: bool, default: true}
+  validate: {description: Whether to run C(--config-check)., type: bool, default: true}
   test_hooks: {description: Certificates whose hooks must succeed first., type: list, elements: str, default: []}
   timeout: {description: The time for all hooks in seconds., type: int, default: 300}
 """
@@ -68,17 +68,17 @@ def stage_file(module: AnsibleModule, path: Path, text: str) -> Path:
 def build_agent_command(staged: Mapping[Path, Path], *arguments: str) -> list[str]:
     """Return the command that runs the agent with the staged variables and configuration."""
     load_variables = ["sh", "-aec", '. "$0"; exec "$@"', str(staged[_DEFAULTS_DIR / _AGENT])]
-    return [*load_variables, _AGENT, *arguments, f"-client.config-path={staged[_AGENT_CONFIG]}"]
+    return [*load_variables, _AGENT, *arguments, f"--client.config-path={staged[_AGENT_CONFIG]}"]
 
 
 def validate_files(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
     """Fail with the program's validation errors, which never quote a secret."""
     if module.params["service"] == _SERVER:
-        command = ["acme-manager-server", f"-config-path={staged[_SERVER_CONFIG]}"]
-        command.append(f"-env-config-path={staged[_SERVER_VARIABLES]}")
+        command = ["acme-manager-server", f"--config-path={staged[_SERVER_CONFIG]}"]
+        command.append(f"--env-config-path={staged[_SERVER_VARIABLES]}")
     else:
         command = build_agent_command(staged)
-    exit_code, output, error = run_command(module, [*command, "-config-check", *module.params["flags"]])
+    exit_code, output, error = run_command(module, [*command, "--config-check", *module.params["flags"]])
     report = output + error
     for path, staged_path in staged.items():
         report = report.replace(staged_path.name, path.name)

@@ -209,7 +209,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't reach the leader"
-          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes. If `-server.tls-client-ca-file` is set, that file must contain their CA."
+          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes. If `--server.tls-client-ca-file` is set, that file must contain their CA."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-cant-reach-the-leader'
 
       - alert: QuorumLost
@@ -221,7 +221,7 @@ groups:
           severity: critical
         annotations:
           summary: "Only {{ $value }} ACME Manager nodes are up, which is not a majority"
-          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. If those nodes are permanently lost and no leader is elected, restart one surviving node with `-ring.force-new-cluster`. Omit the flag on later starts. Never use the flag while the missing nodes still run: two leaders would place orders."
+          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. If those nodes are permanently lost and no leader is elected, restart one surviving node with `--ring.force-new-cluster`. Omit the flag on later starts. Never use the flag while the missing nodes still run: two leaders would place orders."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#quorum-lost-a-majority-of-the-nodes-is-unreachable'
 
       - alert: QuorumAtRisk
@@ -259,7 +259,7 @@ groups:
           description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew, request or import those certificates again."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-was-restored-from-a-snapshot'
 
-      # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with -backup.interval.
+      # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with --backup.interval.
       - alert: BackupMissing
         expr: |
           time() - max by (job) (acme_manager_backup_last_success_timestamp_seconds)
@@ -365,7 +365,7 @@ groups:
           severity: warning
         annotations:
           summary: "The API of {{ $labels.instance }} does not use TLS"
-          description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Run `acme-manager-server init -tls` to enable TLS without locking out existing clients. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
+          description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Run `acme-manager-server init --tls` to enable TLS without locking out existing clients. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-api-does-not-use-tls'
 
   - name: acme-manager-dependencies
@@ -488,7 +488,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't use its config.yml"
-          description: "The node's log lists every error. Correct the errors in config.yml, and check the file with `acme-manager-server -config-check`. The previous configuration stays in use until then."
+          description: "The node's log lists every error. Correct the errors in config.yml, and check the file with `acme-manager-server --config-check`. The previous configuration stays in use until then."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-new-configyml-cant-be-applied'
 
       - alert: ConfigNeedsRestart

@@ -46,7 +46,7 @@ spec:
     - name: server
       {{- include "acme-manager.containerSettings" . | nindent 6 }}
       args:
-        - -ring.instance-id=$(POD_NAME)
+        - --ring.instance-id=$(POD_NAME)
         {{- include "acme-manager.serverArgs" . | nindent 8 }}
       {{- include "acme-manager.environment" . | nindent 6 }}
       ports:

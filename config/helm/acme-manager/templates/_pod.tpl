@@ -72,14 +72,14 @@ capabilities: {drop: [ALL]}
 {{- define "acme-manager.serverArgs" -}}
 {{- $name := include "acme-manager.fullname" . -}}
 {{- $host := include "acme-manager.serviceHost" . -}}
-- -config-path=/etc/acme-manager/config.yml
-- -ring.instance-addr=$(POD_IP)
-- -ring.join-members={{ include "acme-manager.ringHost" . }}:7946
-- -server.self-signed-names={{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $host }},{{ $host }}.{{ .Values.clusterDomain }}
+- --config-path=/etc/acme-manager/config.yml
+- --ring.instance-addr=$(POD_IP)
+- --ring.join-members={{ include "acme-manager.ringHost" . }}:7946
+- --server.self-signed-names={{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $host }},{{ $host }}.{{ .Values.clusterDomain }}
 # Requests keep arriving for a moment after Kubernetes has told a pod to stop.
-- -server.shutdown-delay=5s
+- --server.shutdown-delay=5s
 {{- if and .Values.storage.startEmpty (eq .Values.storage.type "vault") }}
-- -storage.start-empty={{ .Values.storage.startEmpty }}
+- --storage.start-empty={{ .Values.storage.startEmpty }}
 {{- end }}
 {{- with .Values.extraArgs }}
 {{ toYaml . }}

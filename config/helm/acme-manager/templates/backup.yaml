@@ -25,16 +25,16 @@ spec:
               args:
                 - backup
                 - /backups
-                - -backup.interval={{ .Values.backup.interval }}
-                - -backup.keep={{ .Values.backup.keep }}
+                - --backup.interval={{ .Values.backup.interval }}
+                - --backup.keep={{ .Values.backup.keep }}
                 {{- range .Values.backup.previousClusters }}
-                - -backup.previous-cluster={{ . }}
+                - --backup.previous-cluster={{ . }}
                 {{- end }}
                 {{- range .Values.backup.recipients }}
-                - {{ printf "-backup.recipient=%s" . | quote }}
+                - {{ printf "--backup.recipient=%s" . | quote }}
                 {{- end }}
                 {{- if eq .Values.storage.type "embedded" }}
-                - -backup.from={{ include "acme-manager.ringHost" . }}
+                - --backup.from={{ include "acme-manager.ringHost" . }}
                 {{- end }}
               {{- include "acme-manager.environment" . | nindent 14 }}
               volumeMounts:

@@ -43,11 +43,11 @@ spec:
         - name: config-check
           {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
           args:
-            - -config-check
+            - --config-check
             {{- if not (.Values.configCheck).strict }}
-            - -config-check.lenient
+            - --config-check.lenient
             {{- end }}
-            - -ring.instance-id={{ include "acme-manager.fullname" . }}-0
+            - --ring.instance-id={{ include "acme-manager.fullname" . }}-0
             {{- include "acme-manager.serverArgs" . | nindent 12 }}
           {{- include "acme-manager.environment" . | nindent 10 }}
           terminationMessagePolicy: FallbackToLogsOnError

@@ -44,7 +44,7 @@ spec:
           args:
             - restore
             - {{ printf "%s/%s" (ternary "/restore" "/backups" (empty .Values.restore.existingClaim)) .Values.restore.file | quote }}
-            - -backup.identity-file=/restore/backup-key.txt
+            - --backup.identity-file=/restore/backup-key.txt
           {{- include "acme-manager.environment" . | nindent 10 }}
           volumeMounts:
             {{- include "acme-manager.volumeMounts" . | nindent 12 }}

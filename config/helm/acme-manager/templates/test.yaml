@@ -20,6 +20,6 @@ spec:
         - name: test
           {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
           args:
-            - -health
-            - -health.rollout
-            - -server.listen-address={{ include "acme-manager.serviceHost" . }}.{{ .Values.clusterDomain }}:{{ .Values.service.port }}
+            - --health
+            - --health.rollout
+            - --server.listen-address={{ include "acme-manager.serviceHost" . }}.{{ .Values.clusterDomain }}:{{ .Values.service.port }}

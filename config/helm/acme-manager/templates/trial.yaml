@@ -25,7 +25,7 @@ recipient will do. The login would use up a wrapped secret ID.
 {{- define "acme-manager.vaultCheck" -}}
 name: vault-check
 {{ include "acme-manager.containerSettings" . }}
-args: [backup, /tmp, -dry-run, -backup.recipient=age1w08zxqs27uvsxjumfsr0r32xefaa5thm2hkm7sd4xh9s6wydj5tsldnfd9]
+args: [backup, /tmp, --dry-run, --backup.recipient=age1w08zxqs27uvsxjumfsr0r32xefaa5thm2hkm7sd4xh9s6wydj5tsldnfd9]
 {{ include "acme-manager.environment" . }}
 terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
@@ -56,7 +56,7 @@ volumeMounts:
     {{- $_ := set $pod "containers" (append $pod.containers (include "acme-manager.vaultCheck" . | fromYaml)) -}}
   {{- end -}}
 {{- end -}}
-{{- $_ := set $server "args" (concat $server.args (list "-config-path=/etc/acme-manager/trial-pod.yml" "-ring.join-members=")) -}}
+{{- $_ := set $server "args" (concat $server.args (list "--config-path=/etc/acme-manager/trial-pod.yml" "--ring.join-members=")) -}}
 {{- toYaml $template -}}
 {{- end }}
 

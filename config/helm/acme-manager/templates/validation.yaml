@@ -37,7 +37,7 @@
 {{- end -}}
 
 {{- if or ((.Values.config).tls).client_ca_file (contains "-server.tls-client-ca-file" (toJson .Values.extraArgs)) -}}
-{{- fail "the pods can't require client certificates, because Kubernetes probes have none: remove config.tls.client_ca_file and -server.tls-client-ca-file, and require client certificates at your Ingress or Gateway" -}}
+{{- fail "the pods can't require client certificates, because Kubernetes probes have none: remove config.tls.client_ca_file and --server.tls-client-ca-file, and require client certificates at your Ingress or Gateway" -}}
 {{- end -}}
 
 {{- if hasKey (.Values.files | default dict) "config.yml" -}}

@@ -69,7 +69,7 @@ if __name__ == "__main__":
     parser.add_argument("provider", choices=MOCKS)
     parser.add_argument("zone", help="a name with two labels")
     parser.add_argument("folder", type=Path, help="receives the CA certificate and the secrets")
-    parser.add_argument("--dev-data", type=Path, help="the -dev.data folder of a development server")
+    parser.add_argument("--dev-data", type=Path, help="the --dev.data folder of a development server")
     arguments = parser.parse_args()
     arguments.folder.mkdir(parents=True, exist_ok=True)
     trio.run(run_mock, arguments.provider, arguments.zone, arguments.folder.absolute(), arguments.dev_data)

@@ -33,7 +33,7 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
 
         assert refused.exit_code == 1
         assert f"  - {title}: In use." in refused.stderr
-        assert ("delete NAME -remove-entry" in refused.stdout) == (title == "delete certificate web/www")
+        assert ("delete NAME --remove-entry" in refused.stdout) == (title == "delete certificate web/www")
         assert ["web1"] in [change["impact"]["hosts"] for change in refused.json()["changes"] if change["impact"]]
         assert await site.run("export") == exported
         assert await site.apply(text, "--prune", "--allow-in-use")

@@ -116,11 +116,11 @@ class MigratingHost:
             sites.write(f"server {{\n  listen 80;\n  server_name {' '.join(names)};\n{tls}}}\n")
 
     def migrate(self, *flags: str) -> object:
-        return self.setup("-migrate", "-server=https://acme.test", *flags)
+        return self.setup("--migrate", "--server=https://acme.test", *flags)
 
     def setup(self, *flags: str) -> object:
         try:
-            return setup_host.main([f"-root={self.root}", *flags])
+            return setup_host.main([f"--root={self.root}", *flags])
         except SystemExit as error:
             return error.code
         finally:

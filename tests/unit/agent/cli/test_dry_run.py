@@ -26,20 +26,20 @@ __all__ = ["cheap_files", "host", "no_services"]
 
 # Command lines, and a text that their dry run must print. The empty name stands for the program without a command.
 DESTRUCTIVE = {
-    "": [("-client.once", "also revoked"), ("-import={folder}/certbot", "moved would be imported")],
+    "": [("--client.once", "also revoked"), ("--import={folder}/certbot", "moved would be imported")],
     "renew": [("renew www", "www would be renewed")],
-    "revoke": [("revoke www www -yes", "www would be revoked and deleted")],
-    "delete": [("delete www -yes", "certificates/.acme-manager/www.d")],
+    "revoke": [("revoke www www --yes", "www would be revoked and deleted")],
+    "delete": [("delete www --yes", "certificates/.acme-manager/www.d")],
     "deliver": [("deliver nas", "nas www")],
     "run-hooks": [("run-hooks www", "www hook would run")],
     "report": [("report {folder}/certbot", "certbot/moved.crt")],
     "setup": [
-        ("setup -server=https://acme.test -web-server=none -yes", "client-config.yml"),
-        ("setup -undo -yes", "Delete {folder}/root/etc/acme-manager/token"),
+        ("setup --server=https://acme.test --web-server=none --yes", "client-config.yml"),
+        ("setup --undo --yes", "Delete {folder}/root/etc/acme-manager/token"),
     ],
     "service": [
-        ("service change www -reload-command=true -yes", "none -> true"),
-        ("service remove nas -yes", "removes nas"),
+        ("service change www --reload-command=true --yes", "none -> true"),
+        ("service remove nas --yes", "removes nas"),
     ],
     "upgrade": [("upgrade", "would upgrade")],
 }
@@ -92,7 +92,7 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
     def run_command_line(line: str) -> str:
         words = line.format(folder=folder).split()
         root = {"setup": folder / "root", "service": folder}.get(words[0])
-        own_files = f"-root={root}" if root else f"-client.config-path={folder}/client-config.yml"
+        own_files = f"--root={root}" if root else f"--client.config-path={folder}/client-config.yml"
         try:
             main([*words, own_files])
         except SystemExit as exit_request:
@@ -125,7 +125,7 @@ def prepare_upgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
         return ""
 
     def run_script(_shell: str, arguments: list[str], _environ: object) -> None:
-        if "-dry-run" in arguments:
+        if "--dry-run" in arguments:
             sys.stdout.write("would upgrade")
         else:
             host.server.calls.append("upgrade")
@@ -155,7 +155,7 @@ def test_every_command_is_classified() -> None:
 @pytest.mark.parametrize(("line", "listed"), [case for cases in DESTRUCTIVE.values() for case in cases])
 def test_dry_run_lists_the_objects_and_changes_nothing(host: Host, run, line: str, listed: str) -> None:
     before = observe(host)
-    for flag in ("-dry-run", "--dry-run"):
+    for flag in ("--dry-run", "--dry-run"):
         assert listed.format(folder=host.folder) in run(f"{line} {flag}")
         assert observe(host) == before
     run(line)
@@ -164,14 +164,14 @@ def test_dry_run_lists_the_objects_and_changes_nothing(host: Host, run, line: st
 
 def test_help_of_destructive_commands_shows_the_dry_run(run) -> None:
     for command in DESTRUCTIVE:
-        assert "-dry-run" in run(f"{command} -help")
+        assert "--dry-run" in run(f"{command} --help")
 
 
 def test_damaged_folder_is_not_repaired_by_reading(host: Host, run) -> None:
     (host.certificates / ".acme-manager-client.json").write_text("{")
     (host.certificates / "www.key").unlink()
     before = observe(host)
-    for line in (*READ_ONLY.values(), *(f"{line} -dry-run" for cases in DESTRUCTIVE.values() for line, _ in cases)):
+    for line in (*READ_ONLY.values(), *(f"{line} --dry-run" for cases in DESTRUCTIVE.values() for line, _ in cases)):
         run(line)
         assert observe(host) == before, line
 
@@ -179,14 +179,14 @@ def test_damaged_folder_is_not_repaired_by_reading(host: Host, run) -> None:
 def test_input_that_a_command_cannot_honor_is_refused(host: Host, run) -> None:
     before = observe(host)
     for line in (
-        "revoke www -yes -client.pull-only",
-        "revoke www old -yes -client.max-deletions=1",
-        "delete www -yes -client.max-deletions=0",
-        "delete www -yes -import={folder}/certbot",
+        "revoke www --yes --client.pull-only",
+        "revoke www old --yes --client.max-deletions=1",
+        "delete www --yes --client.max-deletions=0",
+        "delete www --yes --import={folder}/certbot",
         "upgrade 1.2.3",
-        "setup -reload=nginx -dry-run",
-        "setup -reload=none",
-        "setup -undo -yes -web-server=apache",
+        "setup --reload=nginx --dry-run",
+        "setup --reload=none",
+        "setup --undo --yes --web-server=apache",
     ):
         assert "exit 2" in run(line), line
         assert observe(host) == before, line

@@ -29,12 +29,12 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["-version"]) == 0
+    assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("acme-manager-client, version ")
 
 
 def test_a_configuration_is_checked_without_a_token(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    check = ["-config-check", f"-client.config-path={path}"]
+    check = ["--config-check", f"--client.config-path={path}"]
     assert main(check) == 0
     assert capsys.readouterr().out == "config file is valid\n"
     path.write_text("commn: {}\n")
@@ -51,7 +51,7 @@ def test_config_check_starts_the_programs_of_destinations(
 ) -> None:
     monkeypatch.setenv("PATH", "/usr/bin:/bin")
     find_program("ssh")
-    check, program = ["-config-check", f"-client.config-path={path}"], path.parent / "shelf"
+    check, program = ["--config-check", f"--client.config-path={path}"], path.parent / "shelf"
 
     def check_output(destination: str, code: int) -> str:
         path.write_text(
@@ -82,9 +82,9 @@ def test_config_check_starts_the_programs_of_destinations(
     ("words", "expected_message"),
     [
         (["stats"], "unknown command 'stats', did you mean 'acme-manager-client status'?"),
-        (["-client.max-deletions=many"], "invalid value for flag -client.max-deletions"),
-        (["-client.pullonly"], "did you mean -client.pull-only?"),
-        (["list", "-json", "true"], "write -json=true"),
+        (["--client.max-deletions=many"], "invalid value for flag --client.max-deletions"),
+        (["--client.pullonly"], "did you mean --client.pull-only?"),
+        (["list", "--json", "true"], "write --json=true"),
     ],
 )
 def test_invalid_command_line_exits_with_2(
@@ -98,22 +98,22 @@ def test_invalid_command_line_exits_with_2(
 
 def test_plan_without_a_server_exits_with_3(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     flags = [
-        f"-client.config-path={path}",
-        f"-client.manager-url=http://127.0.0.1:{free_port()}/api/v1",
-        "-client.manager-token=the-token",
+        f"--client.config-path={path}",
+        f"--client.manager-url=http://127.0.0.1:{free_port()}/api/v1",
+        "--client.manager-token=the-token",
     ]
-    assert main(["-dry-run", *flags]) == 3
+    assert main(["--dry-run", *flags]) == 3
     output = capfd.readouterr()
     assert "change nothing, because the server's list is unavailable: no server answered" in output.out
-    assert "-client.token-file is safer" in output.err
+    assert "--client.token-file is safer" in output.err
     assert main(["list", *flags]) == 3
-    assert main(["-client.once", *flags]) == 3
+    assert main(["--client.once", *flags]) == 3
     output = capfd.readouterr()
     assert "the-token" not in output.out + output.err
 
 
 def test_missing_token_error_explains_how_to_set_it(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    assert main(["list", f"-client.config-path={path}"]) == 1
+    assert main(["list", f"--client.config-path={path}"]) == 1
     assert "set ACME_MANAGER_TOKEN" in capfd.readouterr().err
 
 
@@ -122,7 +122,7 @@ def test_permission_error_names_the_user_and_the_file(
 ) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", "/etc/client-config.yml")
     monkeypatch.setattr("acme_manager.agent.commands.subcommands.load_agent_config", Mock(side_effect=refused))
-    assert main(["renew", "www", f"-client.config-path={path}"]) == 1
+    assert main(["renew", "www", f"--client.config-path={path}"]) == 1
     assert (
         f'err="/etc/client-config.yml: Permission denied for {get_user_name(os.geteuid())}"' in capfd.readouterr().err
     )
@@ -144,7 +144,7 @@ def test_certificate_argument_is_resolved(host: Host, capsys: pytest.CaptureFixt
         ("get", ["www.example.com"], "more than one certificate"),
         ("renew", ["nobody"], "no certificate 'nobody'"),
         ("revoke", [], "specify a certificate"),
-        ("revoke", ["web"], "add -yes"),
+        ("revoke", ["web"], "add --yes"),
     ):
         with pytest.raises(AcmeManagerError, match=message):
             trio.run(subcommands.run, command, names)

@@ -72,7 +72,7 @@ class Machine:
     def run(self, command: str, exit_code: int = 0) -> str:
         self.capsys.readouterr()
         try:
-            code = main.main([*shlex.split(command.format(root=self.root)), f"-root={self.root}"])
+            code = main.main([*shlex.split(command.format(root=self.root)), f"--root={self.root}"])
         except SystemExit as error:
             code = error.code
         output = "".join(self.capsys.readouterr())
@@ -81,10 +81,10 @@ class Machine:
         return output
 
     def install(self, flags: str, exit_code: int = 0) -> str:
-        return self.run(f"setup -server=https://acme.test -yes {flags}", exit_code)
+        return self.run(f"setup --server=https://acme.test --yes {flags}", exit_code)
 
     def list_services(self) -> dict[str, dict]:
-        rows, _ = json.JSONDecoder().raw_decode(self.run("service list -json"))
+        rows, _ = json.JSONDecoder().raw_decode(self.run("service list --json"))
         return {row["name"]: row for row in rows}
 
     def take_calls(self) -> list[str]:
@@ -143,19 +143,19 @@ def test_list_needs_no_server(machine: Machine, host: Host) -> None:
 @pytest.mark.parametrize(
     ("arguments", "plan", "old", "new", "calls"),
     [
-        ("db -reload-command='record x'", "record db -> record x", "record db", "record x", ["x"]),
-        ("site -reload-command='record x'", "record site -> record x", "record site", "record x", ["x"]),
-        ("site -name=web", "site -> web", "service: site", "service: web", []),
-        ("db -keystore-password-file={root}/password", "* keystore", "word: old-", "word: new-", ["db"]),
-        ("db -folder={root}/db/tls", "move is not verified", "/db ", "/db/tls ", ["db"]),
-        ("db -reload-command=none", "record db -> none", "        post_cmd_run: record db\n", "", []),
+        ("db --reload-command='record x'", "record db -> record x", "record db", "record x", ["x"]),
+        ("site --reload-command='record x'", "record site -> record x", "record site", "record x", ["x"]),
+        ("site --name=web", "site -> web", "service: site", "service: web", []),
+        ("db --keystore-password-file={root}/password", "* keystore", "word: old-", "word: new-", ["db"]),
+        ("db --folder={root}/db/tls", "move is not verified", "/db ", "/db/tls ", ["db"]),
+        ("db --reload-command=none", "record db -> none", "        post_cmd_run: record db\n", "", []),
     ],
 )
 def test_change_touches_one_setting_and_one_service(machine: Machine, arguments, plan, old, new, calls) -> None:
     before = machine.config
-    assert plan in machine.run(f"service change {arguments} -yes")
+    assert plan in machine.run(f"service change {arguments} --yes")
     assert (machine.config, machine.take_calls()) == (before.replace(old, new), calls)
-    machine.run("setup -undo -yes")
+    machine.run("setup --undo --yes")
     assert machine.config == before
 
 
@@ -165,32 +165,32 @@ def test_change_touches_one_setting_and_one_service(machine: Machine, arguments,
     [
         ("service change app", "app/privkey.pem"),
         ("service change site", "certificates/www.key"),
-        ("setup -server=https://acme.test -target=container -container=app", "app/privkey.pem"),
+        ("setup --server=https://acme.test --target=container --container=app", "app/privkey.pem"),
     ],
 )
 def test_undo_takes_the_key_back_from_a_new_owner(machine: Machine, command: str, key_file: str) -> None:
     key = machine.root / key_file
     os.chown(key, 4711, 4711)
     before = read_file_permissions(key)
-    machine.run(f"{command} -owner=4712:4712 -yes")
+    machine.run(f"{command} --owner=4712:4712 --yes")
     assert key.stat().st_uid == 4712
-    machine.run("setup -undo -yes")
+    machine.run("setup --undo --yes")
     assert read_file_permissions(key) == before
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_plan_says_who_can_read_the_key(machine: Machine) -> None:
-    machine.run("service change app -owner=daemon:daemon -yes")
-    output = machine.run("service change app -owner=none -yes")
-    assert all(text in output for text in ("with the owner daemon:", "-owner=root", "group daemon loses"))
+    machine.run("service change app --owner=daemon:daemon --yes")
+    output = machine.run("service change app --owner=none --yes")
+    assert all(text in output for text in ("with the owner daemon:", "--owner=root", "group daemon loses"))
     (machine.root / "app/privkey.pem").chmod(0o640)
-    assert "none -> daemon:daemon" in machine.run("service change app -folder={root}/moved -dry-run -yes")
+    assert "none -> daemon:daemon" in machine.run("service change app --folder={root}/moved --dry-run --yes")
 
 
 def test_undo_names_the_change_and_verifies_the_service(machine: Machine) -> None:
-    machine.run("service change db -keystore-password-file={root}/password -yes")
+    machine.run("service change db --keystore-password-file={root}/password --yes")
     (machine.root / "bin/record").write_text("#!/bin/sh\nexit 1\n")
-    output = machine.run("setup -undo -yes", 3)
+    output = machine.run("setup --undo --yes", 3)
     assert "undoes the change of db, which was:\n  * keystore-password" in output
     assert "start the service" in output
 
@@ -199,79 +199,79 @@ def test_java_service_needs_a_readable_key_and_a_unit_that_has_not_failed(machin
     systemctl = machine.root / "bin/systemctl"
     systemctl.write_text("#!/bin/sh\necho LoadState=loaded; echo User=4711; echo ActiveState=failed\n")
     systemctl.chmod(0o755)
-    output = machine.run("service change db -reload-command='systemctl try-restart shop' -yes", 3)
+    output = machine.run("service change db --reload-command='systemctl try-restart shop' --yes", 3)
     assert "`sudo systemctl start shop`" in output
-    assert "pass -owner=4711" in machine.run("service change db -owner=4712 -yes", 1)
-    assert "Warning: shop runs as 4711" in machine.run("service change db -owner=root -dry-run -yes")
+    assert "pass --owner=4711" in machine.run("service change db --owner=4712 --yes", 1)
+    assert "Warning: shop runs as 4711" in machine.run("service change db --owner=root --dry-run --yes")
 
 
 def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
     before = machine.config
-    machine.run("service change db -keystore-password-file={root}/password -yes")
+    machine.run("service change db --keystore-password-file={root}/password --yes")
     machine.take_calls()
     host.server.away = True
-    machine.run("setup -undo -yes")
+    machine.run("setup --undo --yes")
     assert (machine.config, machine.take_calls()) == (before, ["db"])
 
 
 def test_failed_change_names_the_renamed_service_and_offers_the_undo(machine: Machine) -> None:
     before = machine.config
-    output = machine.run("service change db -name=sql -reload-command=false -yes", 3)
+    output = machine.run("service change db --name=sql --reload-command=false --yes", 3)
     assert "settings of sql" in output
     assert "Configure the service" not in output
-    assert "setup -undo" in output
-    machine.run("setup -undo -yes")
+    assert "setup --undo" in output
+    machine.run("setup --undo --yes")
     assert machine.config == before
 
 
 def test_undo_warns_before_it_restores_a_keystore_password(machine: Machine) -> None:
-    machine.run("service change db -name=sql -yes")
-    assert "previous password" not in machine.run("setup -undo -dry-run")
-    machine.run("service change sql -keystore-password-file={root}/password -yes")
-    assert "keystore of sql gets its previous password" in machine.run("setup -undo -dry-run")
+    machine.run("service change db --name=sql --yes")
+    assert "previous password" not in machine.run("setup --undo --dry-run")
+    machine.run("service change sql --keystore-password-file={root}/password --yes")
+    assert "keystore of sql gets its previous password" in machine.run("setup --undo --dry-run")
 
 
 def test_undo_of_a_change_that_was_edited_afterwards_is_refused(machine: Machine, tmp_path: Path) -> None:
     before = machine.config
-    machine.run("service change db -reload-command='record x' -yes")
+    machine.run("service change db --reload-command='record x' --yes")
     changed = machine.config
     config_file = AgentInstallation(tmp_path).config
     config_file.write_text(changed.replace("record x", "record y"))
-    machine.run("setup -undo -yes", 1)
-    assert "keeps all its services" in machine.run("setup -undo -all -dry-run")
+    machine.run("setup --undo --yes", 1)
+    assert "keeps all its services" in machine.run("setup --undo --all --dry-run")
     config_file.write_text(changed)
-    machine.run("setup -undo -yes")
+    machine.run("setup --undo --yes")
     assert machine.config == before
 
 
 def test_undo_keeps_the_retry_of_another_service(machine: Machine) -> None:
-    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
-    machine.run("service change db -name=sql -yes")
-    machine.run("setup -undo -yes")
-    machine.run("setup -retry -dry-run")
-    machine.run("service change typo -folder={root}/second -yes", 3)
-    machine.run("setup -undo -yes", 3)
-    assert "service change NAME" in machine.run("setup -retry -yes", 1)
+    machine.install("--target=container --container=typo --folder={root}/first --check=none", 3)
+    machine.run("service change db --name=sql --yes")
+    machine.run("setup --undo --yes")
+    machine.run("setup --retry --dry-run")
+    machine.run("service change typo --folder={root}/second --yes", 3)
+    machine.run("setup --undo --yes", 3)
+    assert "service change NAME" in machine.run("setup --retry --yes", 1)
 
 
 def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
     before = machine.config
     for command, exit_code, message in [
-        ("change dv -yes", 1, "choose one of site, db"),
-        ("change db -address=a -yes", 2, "does not apply to db"),
-        ("change db -owner= -yes", 2, "'none' to clear"),
-        ("change db -certificate=missing -yes", 1, "one of www, other"),
-        ("change db -folder={root}/app -yes", 1, "files of the service app"),
-        ("change db -reload-command=default -yes", 1, "has no default"),
-        ("change site -certificate=other -yes", 1, "named after its certificate"),
-        ("change db -name=app -yes", 1, "choose another -name"),
-        ("change db -name=nas -yes", 1, "choose another -name"),
-        ("change nas -name=new -yes", 1, "can't rename"),
-        ("change db -owner=none", 1, "add -yes"),
-        ("change db -owner=none -dry-run", 0, "-> none"),
-        ("remove site@www -dry-run", 0, "no longer run: record site"),
-        ("remove db", 1, "add -yes"),
-        ("remove nas -dry-run", 0, "Nothing was changed"),
+        ("change dv --yes", 1, "choose one of site, db"),
+        ("change db --address=a --yes", 2, "does not apply to db"),
+        ("change db --owner= --yes", 2, "'none' to clear"),
+        ("change db --certificate=missing --yes", 1, "one of www, other"),
+        ("change db --folder={root}/app --yes", 1, "files of the service app"),
+        ("change db --reload-command=default --yes", 1, "has no default"),
+        ("change site --certificate=other --yes", 1, "named after its certificate"),
+        ("change db --name=app --yes", 1, "choose another --name"),
+        ("change db --name=nas --yes", 1, "choose another --name"),
+        ("change nas --name=new --yes", 1, "can't rename"),
+        ("change db --owner=none", 1, "add --yes"),
+        ("change db --owner=none --dry-run", 0, "-> none"),
+        ("remove site@www --dry-run", 0, "no longer run: record site"),
+        ("remove db", 1, "add --yes"),
+        ("remove nas --dry-run", 0, "Nothing was changed"),
     ]:
         assert message in machine.run(f"service {command}", exit_code)
     assert (machine.config, machine.take_calls()) == (before, [])
@@ -302,55 +302,55 @@ def test_warning_has_the_command_that_corrects_an_old_hook(machine: Machine) -> 
 
 def test_service_moves_between_certificates_with_all_its_settings(machine: Machine) -> None:
     export = yaml.safe_load(machine.config)["certificate"][0]["exports"][0]
-    assert "www -> other" in machine.run("service change db -certificate=other.example.com -yes")
+    assert "www -> other" in machine.run("service change db --certificate=other.example.com --yes")
     assert yaml.safe_load(machine.config)["certificate"][1]["exports"] == [export]
     assert (machine.root / "db/privkey.pem").read_text() == (machine.root / "certificates/other.key").read_text()
     assert machine.take_calls() == ["db"]
 
-    assert "add -replace" in machine.install("-target=files -folder={root}/db", 1)
-    assert "service remove other" in machine.install("-target=files -folder={root}/db -replace")
+    assert "add --replace" in machine.install("--target=files --folder={root}/db", 1)
+    assert "service remove other" in machine.install("--target=files --folder={root}/db --replace")
     assert export in yaml.safe_load(machine.config)["certificate"][0]["exports"]
 
 
 def test_second_install_command_keeps_the_answers(machine: Machine) -> None:
     before = machine.config
-    machine.install("-target=files -folder={root}/db")
+    machine.install("--target=files --folder={root}/db")
     assert machine.config == before
-    machine.install("-target=container -container=app -folder={root}/moved")
+    machine.install("--target=container --container=app --folder={root}/moved")
     assert machine.list_services()["app"]["files"][0] == f"{machine.root}/moved/privkey.pem"
     assert ("State.Running" in machine.config, f"{machine.root}/app" in machine.config) == (True, False)
 
 
 def test_retry_replaces_its_service_and_respects_later_commands(machine: Machine) -> None:
-    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
-    machine.run("setup -retry -yes -folder={root}/second", 3)
-    machine.run("service change typo -yes -folder={root}/third", 3)
-    machine.run("setup -retry -yes -container=shop")
+    machine.install("--target=container --container=typo --folder={root}/first --check=none", 3)
+    machine.run("setup --retry --yes --folder={root}/second", 3)
+    machine.run("service change typo --yes --folder={root}/third", 3)
+    machine.run("setup --retry --yes --container=shop")
     [_, _, export] = yaml.safe_load(machine.config)["certificate"][0]["exports"]
     assert export.pop("post_cmd_run").endswith("restart shop'")
     assert export == {"folder": f"{machine.root}/third", "service": "shop"}
 
-    machine.install("-target=container -container=typo -folder={root}/first -check=none", 3)
-    machine.run("service remove typo -yes")
-    assert "no unfinished setup" in machine.run("setup -retry -yes", 1)
+    machine.install("--target=container --container=typo --folder={root}/first --check=none", 3)
+    machine.run("service remove typo --yes")
+    assert "no unfinished setup" in machine.run("setup --retry --yes", 1)
 
 
 def test_destination_is_saved_only_after_a_delivery(machine: Machine) -> None:
     before = machine.config
     variables = machine.root / "variables"
     variables.write_text("API_TOKEN=new-secret\nZONE=wrong")
-    assert "a -> wrong" in machine.run(f"service change nas -variables={variables} -yes", 1)
+    assert "a -> wrong" in machine.run(f"service change nas --variables={variables} --yes", 1)
     assert machine.config == before
     variables.write_text("API_TOKEN=new-secret")
-    machine.run(f"service change nas -variables={variables} -yes", 3)  # nothing can verify this program
+    machine.run(f"service change nas --variables={variables} --yes", 3)  # nothing can verify this program
     assert machine.take_calls() == ["nas:new-secret"]
     [destination] = yaml.safe_load(machine.config)["destinations"]
     assert (destination["timeout"], destination["env"]["ZONE"]) == (77, "a")
 
     login = Path(destination["env"]["API_TOKEN"].removeprefix("file:"))
-    assert "`acme-manager host remove nas`" in machine.run("service remove nas -yes")
+    assert "`acme-manager host remove nas`" in machine.run("service remove nas --yes")
     assert not login.exists()
-    assert "undoes the removal of nas" in machine.run("setup -undo -yes")
+    assert "undoes the removal of nas" in machine.run("setup --undo --yes")
     assert (login.read_text(), login.stat().st_mode & 0o007) == ("new-secret\n", 0)
 
 
@@ -364,14 +364,14 @@ def test_each_removal_leaves_the_other_services_and_the_files(machine: Machine, 
         ("www", "other"),
         ("other", ""),
     ]:
-        assert "problems" not in machine.run(f"service remove {name} -yes")
+        assert "problems" not in machine.run(f"service remove {name} --yes")
         assert list(machine.list_services()) == remaining.split()
     assert (machine.take_calls(), list(host.server.stored)) == ([], ["www", "other"])
     assert not host.server.reports[-1].get("certificates")
     assert all((machine.root / file).exists() for file in ("db/privkey.pem", "certificates/www.key"))
-    machine.run("setup -undo -all -yes")
+    machine.run("setup --undo --all --yes")
     assert machine.config == before
-    assert "problems" not in machine.run("service change db -yes")
+    assert "problems" not in machine.run("service change db --yes")
 
 
 @pytest.mark.parametrize(

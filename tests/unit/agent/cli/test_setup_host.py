@@ -63,8 +63,8 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", use)
 
     def setup(*flags: str) -> tuple[int, str]:
-        server = [] if "-retry" in flags else ["-server=https://acme.test"]
-        code = setup_host.main([*server, f"-root={tmp_path}", *flags])
+        server = [] if "--retry" in flags else ["--server=https://acme.test"]
+        code = setup_host.main([*server, f"--root={tmp_path}", *flags])
         output = capsys.readouterr()
         return code, output.out + output.err
 
@@ -73,10 +73,10 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 def test_host_without_a_web_server_gets_instructions(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(setup_web_server, "detect_web_servers", dict)
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, len(output.splitlines())) == (1, 1)
     assert "this host has none of nginx, Apache, HAProxy, Caddy" in output
-    assert "-web-server=none" in output
+    assert "--web-server=none" in output
 
 
 @pytest.fixture(name="nginx_site")
@@ -114,7 +114,7 @@ def test_summary_says_who_renews_the_certificate(
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
     monkeypatch.setattr(agent_service, "run_host_command", lambda _: "")
-    assert f"is installed and {promise}." in setup("-web-server=none")[1]
+    assert f"is installed and {promise}." in setup("--web-server=none")[1]
 
 
 @pytest.mark.parametrize("hook", ["", "renew_hook = /bin/copy-to-nas\n"])
@@ -136,7 +136,7 @@ def test_replacing_a_certificate_of_certbot_stops_its_renewal_unless_it_has_a_ho
     nginx_site.write_text(block.format("a.test", live / "a.test-0001") + other_site)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
 
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert code == 0, output
     assert "clients that support only RSA can no longer connect" in output
     assert "certbot delete" not in output
@@ -146,7 +146,7 @@ def test_replacing_a_certificate_of_certbot_stops_its_renewal_unless_it_has_a_ho
     assert nginx_site.read_text().endswith(other_site)
     assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
 
-    assert setup("-undo", "-yes", "-force")[0] == 0
+    assert setup("--undo", "--yes", "--force")[0] == 0
     assert {file.read_text() for file in renewal.iterdir()} == {f"[renewalparams]\n{hook}"}
 
 
@@ -157,7 +157,7 @@ def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
     monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     nginx_site.write_text("server { listen 80; server_name a.test; }\n")
     offer(monkeypatch, tmp_path, "new", "ECDSA")
-    assert setup("-yes")[0] == 0
+    assert setup("--yes")[0] == 0
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     _, subcommand, *flags = shlex.split(entry["post_cmd_run"])
     assert subcommand == "setup"
@@ -181,7 +181,7 @@ def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
     caddy.CONFIG.write_text("a.test {\n}\n")
     monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: [web_server])
     offer(monkeypatch, tmp_path, "new", "ECDSA")
-    assert setup("-yes")[0] == 0
+    assert setup("--yes")[0] == 0
     (entry,) = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert entry.get("check") == check
 
@@ -199,20 +199,20 @@ def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_corr
 ):
     places = AgentInstallation(tmp_path)
     offer(monkeypatch, tmp_path, "first", "ECDSA")
-    assert setup("-web-server=none", "-pinned-key=sha256//old=")[0] == 0
+    assert setup("--web-server=none", "--pinned-key=sha256//old=")[0] == 0
     offer_to_enrolled_host(monkeypatch, tmp_path, "second")
-    flags = ("-web-server=none", "-server=https://new.test", f"-pinned-key={new_pin}")
-    output = setup(*flags, "-dry-run")[1]
+    flags = ("--web-server=none", "--server=https://new.test", f"--pinned-key={new_pin}")
+    output = setup(*flags, "--dry-run")[1]
     assert "https://acme.test -> https://new.test" in output
     assert ("sha256//old= ->" in output) == (new_pin != "sha256//old=")
     assert "new.test" not in places.defaults.read_text()
 
     assert setup(*flags)[0] == 0
-    assert setup("-undo", "-yes")[0] == 0
+    assert setup("--undo", "--yes")[0] == 0
     variables = dotenv.read_dotenv(places.defaults)
     assert variables["ACME_MANAGER_URL"] == "https://new.test/api/v1"
     assert variables["FLAGS"].partition("=")[2] == new_pin
-    assert setup("-undo", "-yes")[0] == 0
+    assert setup("--undo", "--yes")[0] == 0
     assert not places.defaults.exists()
 
 
@@ -221,8 +221,8 @@ def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_corr
     "settings",
     [
         "ACME_MANAGER_URL=https://a.test,https://b.test\n",
-        "ACME_MANAGER_URL=https://a.test\nFLAGS=-client.tls-ca-file=/ca.pem\n",
-        "FLAGS=-client.manager-url=https://a.test\n",
+        "ACME_MANAGER_URL=https://a.test\nFLAGS=--client.tls-ca-file=/ca.pem\n",
+        "FLAGS=--client.manager-url=https://a.test\n",
     ],
 )
 def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_server(
@@ -230,12 +230,12 @@ def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_
 ):
     places = AgentInstallation(tmp_path)
     offer(monkeypatch, tmp_path, "first", "ECDSA")
-    assert setup("-web-server=none")[0] == 0
+    assert setup("--web-server=none")[0] == 0
     places.defaults.write_text(settings)
     offer_to_enrolled_host(monkeypatch, tmp_path, "first")
     outcome = AgentRunResult(problems=["no server answered"], exit_code=UNREACHABLE)
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
-    code, output = setup("-web-server=none")
+    code, output = setup("--web-server=none")
     assert (code, places.defaults.read_text()) == (1, settings)
     assert str(places.defaults) in output
 
@@ -264,7 +264,7 @@ def test_new_install_command_replaces_only_its_own_outdated_hook(
         return AgentRunResult()
 
     monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent_once)
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     (entry,) = yaml.safe_load(places.config.read_text())["certificate"]
     expected_hook = reload_hooks.build_reload_hook(nginx.WEB_SERVER) if is_replaced else old_hook
     assert (code, entry["post_cmd_run"]) == (0, expected_hook)
@@ -283,17 +283,17 @@ def test_failed_setup_is_rolled_back_and_retried_without_an_enrollment_token(
     nginx_site.write_text(before)
     offer(monkeypatch, tmp_path, "new", "ECDSA").with_name("new.crt").touch()
     monkeypatch.setattr(FakeComparison, "losses", ["a loss"])
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, nginx_site.read_text(), read_left_out_names(tmp_path)) == (1, before, {"a.test"})
     assert "a loss\nThe previous configuration of nginx is restored" in output
     assert '"token":""' in AgentInstallation(tmp_path).unfinished_setup.read_text()
 
     monkeypatch.setattr(FakeComparison, "losses", [])
     monkeypatch.delattr(HostEnroller, "submit_enrollment_token")
-    code, output = setup("-retry", "-yes")
+    code, output = setup("--retry", "--yes")
     assert (code, output.splitlines()[-1]) == (0, "  a.test: served by nginx on port 443")
     assert not read_left_out_names(tmp_path)
-    assert "no unfinished setup" in setup("-retry", "-yes")[1]
+    assert "no unfinished setup" in setup("--retry", "--yes")[1]
 
 
 def test_generated_file_gets_the_lines_to_add(
@@ -302,7 +302,7 @@ def test_generated_file_gets_the_lines_to_add(
     before = "#ATTENTION!\n#\n#DO NOT MODIFY THIS FILE\nserver { listen 80; server_name a.test; }\n"
     nginx_site.write_text(before)
     file = offer(monkeypatch, tmp_path, "new", "ECDSA")
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, nginx_site.read_text()) == (3, before)
     assert f"ssl_certificate {file};" in output
     assert output.splitlines()[-1].startswith("  a.test: not served: another program generates")
@@ -318,11 +318,11 @@ def test_undo_to_an_expired_certificate_needs_force(
     before = f"server {{ listen 443 ssl; server_name a.test; ssl_certificate {old}; ssl_certificate_key {old}; }}\n"
     nginx_site.write_text(before)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
-    assert setup("-yes")[0] == 0
-    code, output = setup("-undo", "-yes")
+    assert setup("--yes")[0] == 0
+    code, output = setup("--undo", "--yes")
     assert (code, str(old) in nginx_site.read_text()) == (1, False)
     assert "expired" in output.partition(f"a.test would get {old}")[2]
-    assert (setup("-undo", "-yes", "-force")[0], nginx_site.read_text()) == (0, before)
+    assert (setup("--undo", "--yes", "--force")[0], nginx_site.read_text()) == (0, before)
 
 
 @pytest.fixture(name="without_verification")
@@ -343,7 +343,7 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
     files = {}
     for name, algorithm in (("old", "RSA"), ("ecc", "ECDSA"), ("new", "RSA")):
         files[name] = offer(monkeypatch, tmp_path, name, algorithm)
-        code, output = setup("-yes")
+        code, output = setup("--yes")
         assert code == 0, output
     assert f"{files['old']} is no longer served by nginx" in output
     assert {name for name, file in files.items() if str(file) in nginx_site.read_text()} == {"ecc", "new"}
@@ -357,12 +357,12 @@ def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
 ) -> None:
     nginx_site.write_text("".join(f"server {{ listen 80; server_name {label}.a.test; }}\n" for label in ("pay", "www")))
     wildcard = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
-    assert "www.a.test on port 443: no certificate file -> the new certificate" in setup("-yes")[1]
+    assert "www.a.test on port 443: no certificate file -> the new certificate" in setup("--yes")[1]
     before = nginx_site.read_text()
     offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
     assert f"names without a site on port 443: {wildcard} -> the new certificate" in setup()[1]
     assert nginx_site.read_text() == before
-    assert "no longer served" not in setup("-yes")[1]
+    assert "no longer served" not in setup("--yes")[1]
     entries = yaml.safe_load(AgentInstallation(tmp_path).config.read_text())["certificate"]
     assert ["check" in entry for entry in entries] == [True, True]
 
@@ -378,10 +378,10 @@ def test_undo_removes_the_certificate_list_that_the_setup_created(
     config.write_text(before)
     file = offer(monkeypatch, tmp_path, "pay", "RSA", "pay.a.test")
     file.rename(file.with_name("pay.combined.pem"))
-    assert setup("-yes", "-web-server=haproxy")[0] == 0
+    assert setup("--yes", "--web-server=haproxy")[0] == 0
     [certificate_list] = tmp_path.glob("*.crt-list")
     assert certificate_list.read_text().endswith(" *.a.test !pay.a.test\n")
-    assert setup("-undo", "-yes", "-force")[0] == 0  # the certificates are self-signed
+    assert setup("--undo", "--yes", "--force")[0] == 0  # the certificates are self-signed
     assert (config.read_text(), certificate_list.exists()) == (before, False)
 
 
@@ -393,11 +393,11 @@ def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
     use_nginx_site(monkeypatch, site)
     config.parent.mkdir(parents=True)
     config.write_text("common: {certificate_dir: /certs/}\n")
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, config.read_text()) == (1, "common: {certificate_dir: /certs/}\n")
     assert "set 'cmd_enabled: true'" in output.splitlines()[-1]
     with pytest.raises(AssertionError, match="the code is used"):  # without a web server, it has no command
-        setup("-yes", "-web-server=none")
+        setup("--yes", "--web-server=none")
 
 
 def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
@@ -415,10 +415,10 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     assert "another process uses port" in output
     assert "leave nginx unchanged?" in output
     with pytest.raises(AssertionError, match="the code is used"):
-        setup("-yes")
+        setup("--yes")
     monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path)
     monkeypatch.setattr(WebServerDriver, "is_running", False)
-    assert "nginx is not running: start it" in setup("-yes")[1]
+    assert "nginx is not running: start it" in setup("--yes")[1]
 
 
 def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
@@ -436,16 +436,16 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     monkeypatch.setattr(WebServerDriver, "is_running", True)
     monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: applied.append(site.read_text()))
     use_nginx_site(monkeypatch, site)
-    assert "Revert them manually" in setup("-undo", "-yes")[1]
+    assert "Revert them manually" in setup("--undo", "--yes")[1]
     site.write_text("old;")
-    assert (setup("-undo", "-yes")[0], applied) == (0, ["old;"])
+    assert (setup("--undo", "--yes")[0], applied) == (0, ["old;"])
 
 
 def test_missing_write_permission_does_not_consume_the_enrollment_token(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("acme_manager.agent.setup.agent_files.os.access", lambda *_: False)
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert code == 1
     assert output.endswith("can't be written to: run this as root, or mount it writable\n")
 
@@ -462,7 +462,7 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
         lambda *_: HostEnrollment("a", ["a.test"], {"issuer": "le", "domain": "a.test"}, "t"),
     )
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: AgentRunResult(problems=["no server answered"]))
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, site.read_text()) == (1, "server { listen 80; }\n")
     assert output.splitlines()[-2] == "no server answered"
 
@@ -470,7 +470,7 @@ def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
 def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     entry = {"issuer": "le", "domain": "a.test", "name": "a; } include /tmp/x"}
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: HostEnrollment("a", ["a.test"], entry, ""))
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert code == 1
     assert "Request a certificate with a simpler name" in output
 
@@ -483,12 +483,12 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     instances = [[tmp_path / "other.conf"]]
     monkeypatch.setattr(plan, "list_running_config_files", lambda _: instances)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, nginx_site.read_text()) == (3, before)
     assert f"nginx runs with {tmp_path}/other.conf" in output
     (tmp_path / "link.conf").symlink_to("nginx.conf")
     instances.append([tmp_path / "link.conf"])
-    assert setup("-retry", "-yes")[0] == 0
+    assert setup("--retry", "--yes")[0] == 0
 
 
 @pytest.mark.exhaustive
@@ -513,7 +513,7 @@ def test_each_certificate_has_one_entry(
 ) -> None:
     places = AgentInstallation(nginx_site.parent)
     old_file = offer(monkeypatch, places.path, "www", "RSA").with_name("www.crt")
-    assert setup("-web-server=none")[0] == 0
+    assert setup("--web-server=none")[0] == 0
     write_certificate(old_file, "ECDSA" if renamed_to else "RSA", ["a.test"])
     nginx_site.write_text(
         f"server {{ listen 443 ssl; server_name a.test; ssl_certificate {old_file}; ssl_certificate_key key; }}\n"
@@ -528,7 +528,7 @@ def test_each_certificate_has_one_entry(
         enrollment = replace(enrollment, readable_certificates=[renamed])
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
 
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert code == 0, output
     assert [entry["install"] for entry in yaml.safe_load(places.config.read_text())["certificate"]] == expected
     assert str(new_file) in nginx_site.read_text()
@@ -543,7 +543,7 @@ def test_setup_fails_if_the_agent_installs_another_certificate(
     subject = CertificatePlanInput(identity="www", server_certificate=Certificate(owner="alice", name="old"))
     outcome = AgentRunResult(step_results=[PlannedStepResult(step=subject.make_keep_step("up to date"))])
     monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: outcome)
-    code, output = setup("-web-server=none")
+    code, output = setup("--web-server=none")
     assert code == 1
     assert "installs alice/old instead of alice/www" in output
 
@@ -554,14 +554,14 @@ def test_replace_moves_a_site_to_the_wildcard_and_can_be_undone(
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     nginx_site.write_text("server { listen 80; server_name www.a.test; }\n")
     own = offer(monkeypatch, tmp_path, "www", "RSA", "www.a.test")
-    assert setup("-yes")[0] == 0
+    assert setup("--yes")[0] == 0
     before = nginx_site.read_text()
     offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
-    assert "sudo sh -s -- -replace" in setup("-yes")[1]
+    assert "sudo sh -s -- --replace" in setup("--yes")[1]
     assert nginx_site.read_text() == before
-    assert f"{own} is no longer served" in setup("-yes", "-replace")[1]
+    assert f"{own} is no longer served" in setup("--yes", "--replace")[1]
     assert nginx_site.read_text().split() == before.replace("/www.", "/all.").split()
-    assert setup("-undo", "-yes", "-force")[0] == 0  # the certificates are self-signed
+    assert setup("--undo", "--yes", "--force")[0] == 0  # the certificates are self-signed
     assert nginx_site.read_text() == before
 
 
@@ -574,7 +574,7 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     own = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("own.pem")
     write_certificate(own, "ECDSA", ["www.a.test", "b.test"])
     haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt {own}\n")
-    code, output = setup("-yes", "-replace")
+    code, output = setup("--yes", "--replace")
     assert code == 1
     assert f"would still serve {own}" in output
 
@@ -590,29 +590,29 @@ def test_host_can_be_retired_after_certificates_were_merged(
     nginx_site.write_text(original)
     for name in ("blog", "wiki"):
         offer(monkeypatch, tmp_path, name, "ECDSA", f"{name}.a.test")
-        assert setup("-yes")[0] == 0
+        assert setup("--yes")[0] == 0
     for file in (nginx_site, places.config):
         file.write_text(own_edit + file.read_text())
     wiki = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test").with_name("wiki.fullchain.pem")
-    assert setup("-yes", "-replace")[0] == 0
-    assert "needs these changes" not in setup("-dry-run")[1]
+    assert setup("--yes", "--replace")[0] == 0
+    assert "needs these changes" not in setup("--dry-run")[1]
     remove_config_entry(places.config, {}, "wiki", dry_run=False)
     wiki.unlink()
     merged = nginx_site.read_text()
 
-    code, output = setup("-undo", "-yes")
+    code, output = setup("--undo", "--yes")
     assert code == 1
     assert f"the deleted file {wiki}" in output
-    assert "setup -undo -all" in output
-    assert setup("-undo", "-all", "-dry-run")[0] == 0
+    assert "setup --undo --all" in output
+    assert setup("--undo", "--all", "--dry-run")[0] == 0
     with pytest.raises(SystemExit, match="2"):
-        setup("-all")
+        setup("--all")
     with monkeypatch.context() as patch:
         patch.setattr(change, "run_host_command", Mock(side_effect=HostCommandFailed("`nginx -t` failed")))
-        assert "are unchanged" in setup("-undo", "-all", "-yes")[1]
+        assert "are unchanged" in setup("--undo", "--all", "--yes")[1]
     assert nginx_site.read_text() == merged
 
-    assert setup("-undo", "-all", "-yes")[0] == 0
+    assert setup("--undo", "--all", "--yes")[0] == 0
     assert nginx_site.read_text() == own_edit + original
     assert places.config.exists() == places.token.exists() == bool(own_edit)
     assert not places.undo_records.exists()
@@ -627,7 +627,7 @@ def test_apex_of_a_shared_wildcard_needs_no_site(
     offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
     enrollment = replace(HostEnroller.submit_enrollment_token(), names=["*.a.test", "a.test"])
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, nginx_site.read_text().startswith(others)) == (0, True)
     assert output.endswith("is installed.\n  www.a.test: served by nginx on port 443\n")
 
@@ -637,12 +637,12 @@ def test_undo_does_not_reload_a_stopped_web_server(
 ) -> None:
     nginx_site.write_text("server { listen 80; }\n")
     offer(monkeypatch, tmp_path, "new", "ECDSA")
-    assert setup("-yes")[0] == 0
+    assert setup("--yes")[0] == 0
     commands = []
     monkeypatch.setattr(change, "run_host_command", commands.append)
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", False)
-    assert (setup("-undo", "-yes")[0], commands) == (0, [["nginx", "-t"]])
+    assert (setup("--undo", "--yes")[0], commands) == (0, [["nginx", "-t"]])
 
 
 @pytest.mark.usefixtures("nginx_site")
@@ -659,7 +659,7 @@ def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
     haproxy.CONFIG.write_text(f"frontend web\n  bind :443 ssl crt-list {list_file}\n")
     file = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
     new = file.rename(file.with_name("all.combined.pem"))
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, list_file.read_text()) == (3, f"{shared_line}{new} [alpn h2] www.a.test\n")
     assert "  www.a.test: served" in output
     assert f"  shop.a.test: not served: the configuration still selects {old}" in output
@@ -677,7 +677,7 @@ def test_plain_haproxy_frontend_needs_the_wildcard_only_on_port_80(
     file = offer(monkeypatch, tmp_path, "all", "ECDSA", "*.a.test")
     file.with_name("all.crt").touch()
     file.rename(file.with_name("all.combined.pem"))
-    assert (setup("-yes")[0], read_left_out_names(tmp_path)) == (exit_code, left_out)
+    assert (setup("--yes")[0], read_left_out_names(tmp_path)) == (exit_code, left_out)
     evidence = EvidenceStore().load(AgentInstallation(tmp_path).load_config(pull_only=True).common)
     assert {name for known in evidence.values() for name in known.misrouted_names} == left_out
 
@@ -689,7 +689,7 @@ def test_unverified_site_is_a_success_only_without_a_tcp_port(
     nginx_site.write_text(f"server {{ listen {address} ssl; server_name a.test; }}\n")
     offer(monkeypatch, nginx_site.parent, "new", "ECDSA")
     monkeypatch.setattr(FakeComparison, "compare", AsyncMock(return_value=ComparisonResult()))
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert code == exit_code
     assert output.splitlines()[-1].startswith("  a.test: not verified")
 
@@ -702,7 +702,7 @@ def test_web_server_is_restored_if_the_agent_cannot_start(
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     monkeypatch.setattr(AgentInstallation, "has_systemd_service", True)
     monkeypatch.setattr(agent_service, "run_host_command", Mock(side_effect=HostCommandFailed("the unit is masked")))
-    code, output = setup("-yes")
+    code, output = setup("--yes")
     assert (code, nginx_site.read_text()) == (1, before)
     assert "the unit is masked\nThe previous configuration of nginx is restored" in output
 
@@ -720,7 +720,7 @@ def test_new_certificate_is_verified_only_after_the_site_is_edited(
         return AgentRunResult()
 
     monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent)
-    assert (setup("-yes")[0], runs) == (0, [(False, "new"), (True,)])
+    assert (setup("--yes")[0], runs) == (0, [(False, "new"), (True,)])
 
 
 @pytest.mark.parametrize(
@@ -734,7 +734,7 @@ def test_new_certificate_is_verified_only_after_the_site_is_edited(
 def test_plan_warns_only_about_new_problems(setup: Setup, nginx_site: Path, lines: str, *, has_warning: bool) -> None:
     write_certificate(nginx_site.with_name("localhost.pem"), "ECDSA", ["localhost"])
     nginx_site.write_text(f"server {{ listen 80; server_name a.test; {lines} }}\n")
-    assert ("Warning" in setup("-dry-run")[1]) == has_warning
+    assert ("Warning" in setup("--dry-run")[1]) == has_warning
 
 
 def test_undo_does_not_list_a_name_that_keeps_https_at_another_address(
@@ -747,5 +747,5 @@ def test_undo_does_not_list_a_name_that_keeps_https_at_another_address(
         "server { listen 127.0.0.3:80; server_name a.test; }\n"
     )
     write_certificate(offer(monkeypatch, tmp_path, "new", "ECDSA"), "ECDSA", ["a.test", "b.test"])
-    assert setup("-yes")[0] == 0
-    assert "HTTPS will no longer work for a.test.\n" in setup("-undo", "-dry-run")[1]
+    assert setup("--yes")[0] == 0
+    assert "HTTPS will no longer work for a.test.\n" in setup("--undo", "--dry-run")[1]

@@ -1,4 +1,4 @@
-"""`setup -target` for services on the host: answers, refusals, retry and undo. No server or service takes part."""
+"""`setup --target` for services on the host: answers, refusals, retry and undo. No server or service takes part."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
     def setup(*flags: str) -> tuple[object, str]:
         first_flags = (
-            [] if {"-retry", "-undo"} & set(flags) else ["-server=https://acme.test", f"-folder={tmp_path}/tls"]
+            [] if {"--retry", "--undo"} & set(flags) else ["--server=https://acme.test", f"--folder={tmp_path}/tls"]
         )
         try:
-            code = setup_host.main([*first_flags, f"-root={tmp_path}", "-yes", *flags])
+            code = setup_host.main([*first_flags, f"--root={tmp_path}", "--yes", *flags])
         except SystemExit as error:
             code = error.code
         return code, "".join(capsys.readouterr())
@@ -70,25 +70,25 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
 @pytest.mark.parametrize(
     ("target", "flag", "exit_code", "message"),
     [
-        *(("java", f"-service={name}", 1, "must start with") for name in ("a;b", "$(a)", "--all", "a b", "{folder}")),
-        ("java", "-service=a\nb", 1, "one line"),
-        ("java", "-owner=root", 1, "add -service=VALUE"),
-        ("container", "-engine=sh", 1, "docker or podman"),
-        ("files", "-folder=tls", 1, "absolute path"),
-        ("files", "-folder=/a:b", 1, "absolute path"),
-        ("files", "-owner=no-such-user", 1, "unknown on this host"),
-        ("files", "-owner=4711", 1, "can't enter"),
-        ("files", "-reload-command=no-such-program", 1, "there is no program"),
-        ("files", "-reload-command=./reload", 1, "absolute path"),
-        ("files", "-check=443", 1, "host:port"),
-        ("files", "-container=app", 2, "does not apply to -target=files"),
-        ("files", "-web-server=nginx", 2, "does not apply to -target=files"),
-        ("flies", "-owner=root", 2, "no target 'flies'"),
-        ("files", "-dry-run", 0, "privkey.pem"),
+        *(("java", f"--service={name}", 1, "must start with") for name in ("a;b", "$(a)", "--all", "a b", "{folder}")),
+        ("java", "--service=a\nb", 1, "one line"),
+        ("java", "--owner=root", 1, "add --service=VALUE"),
+        ("container", "--engine=sh", 1, "docker or podman"),
+        ("files", "--folder=tls", 1, "absolute path"),
+        ("files", "--folder=/a:b", 1, "absolute path"),
+        ("files", "--owner=no-such-user", 1, "unknown on this host"),
+        ("files", "--owner=4711", 1, "can't enter"),
+        ("files", "--reload-command=no-such-program", 1, "there is no program"),
+        ("files", "--reload-command=./reload", 1, "absolute path"),
+        ("files", "--check=443", 1, "host:port"),
+        ("files", "--container=app", 2, "does not apply to --target=files"),
+        ("files", "--web-server=nginx", 2, "does not apply to --target=files"),
+        ("flies", "--owner=root", 2, "no target 'flies'"),
+        ("files", "--dry-run", 0, "privkey.pem"),
     ],
 )
 def test_refusal_changes_nothing(setup: Setup, tmp_path: Path, target, flag, exit_code, message) -> None:
-    code, output = setup(f"-target={target}", flag)
+    code, output = setup(f"--target={target}", flag)
     assert (code, list(tmp_path.iterdir())) == (exit_code, [])
     assert message in output
 
@@ -96,15 +96,15 @@ def test_refusal_changes_nothing(setup: Setup, tmp_path: Path, target, flag, exi
 @pytest.mark.exhaustive
 def test_retry_corrects_an_answer_and_undo_removes_only_the_last_target(setup: Setup, tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
-    assert setup("-target=mail", "-reload-command=false")[0] == 3
-    code, output = setup("-retry", "-reload-command=true")
+    assert setup("--target=mail", "--reload-command=false")[0] == 3
+    code, output = setup("--retry", "--reload-command=true")
     assert (code, "localhost:993: not served" in output) == (3, True), output
-    assert setup("-retry", "-check=none")[0] == 0
+    assert setup("--retry", "--check=none")[0] == 0
     [export] = places.load_config(pull_only=False).certificates[0].exports
     assert (export.post_cmd_run, export.check) == ("true", "")
     config = places.config.read_text()
-    assert setup("-target=mail", f"-folder={tmp_path}/second", "-reload-command=none", "-check=none")[0] == 0
-    assert setup("-undo")[0] == 0
+    assert setup("--target=mail", f"--folder={tmp_path}/second", "--reload-command=none", "--check=none")[0] == 0
+    assert setup("--undo")[0] == 0
     assert places.config.read_text() == config
 
 
@@ -114,7 +114,7 @@ def test_password_is_asked_without_echo(setup: Setup, tmp_path: Path, monkeypatc
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: True)
     monkeypatch.setattr("builtins.input", Mock(side_effect=answers))
     monkeypatch.setattr(prompts, "getpass", lambda _: password)
-    code, output = setup("-target=java")
+    code, output = setup("--target=java")
     assert (code, password in output) == (0, False), output
     [export] = AgentInstallation(tmp_path).load_config(pull_only=False).certificates[0].exports
     assert export.format_password == password
@@ -127,7 +127,7 @@ def test_mail_hook_reloads_both_services_and_reports_each_failure(setup: Setup, 
         program.write_text(f'#!/bin/sh\ntouch "$0.reloaded"\nexit {int(name == failing)}\n')
         program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    code, output = setup("-target=mail", "-check=none")
+    code, output = setup("--target=mail", "--check=none")
     assert code == (3 if failing else 0), output
     assert {path.stem for path in tmp_path.glob("*.reloaded")} == {"postfix", "doveadm"}
 
@@ -146,7 +146,7 @@ def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, sett
     postconf = find_program("postconf")
     (tmp_path / "main.cf").write_text(f"{setting}\ninet_protocols = ipv4\n")
     (tmp_path / "master.cf").write_text(f"submission inet n - y - - smtpd -o {submission_option}\n")
-    _, output = setup("-target=mail", "-reload-command=none", "-dry-run")
+    _, output = setup("--target=mail", "--reload-command=none", "--dry-run")
     [step] = [paragraph for paragraph in output.split("\n\n") if "smtpd_tls" in paragraph]
     environment = {"PATH": PATH, "MAIL_CONFIG": str(tmp_path)}
 
@@ -160,17 +160,17 @@ def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, sett
 
 def test_mistyped_service_is_named(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_owners, "read_unit_properties", lambda *_: {"LoadState": "not-found"})
-    assert "systemd can't load the service 'shoop'" in setup("-target=java", "-service=shoop")[1]
+    assert "systemd can't load the service 'shoop'" in setup("--target=java", "--service=shoop")[1]
 
 
 def test_undo_names_the_folder_that_loses_its_renewals(setup: Setup, tmp_path: Path) -> None:
     for folder in ("first", "second"):
-        setup("-target=mail", f"-folder={tmp_path / folder}", "-reload-command=none", "-check=none")
-    _, output = setup("-undo")
+        setup("--target=mail", f"--folder={tmp_path / folder}", "--reload-command=none", "--check=none")
+    _, output = setup("--undo")
     assert f"{tmp_path}/second remain, but are no longer renewed" in output
     assert f"{tmp_path}/first" not in output
 
 
 def test_confirmation_without_a_terminal_asks_for_the_plain_flag() -> None:
-    with pytest.raises(ConfigInvalid, match="add -yes to confirm"):
+    with pytest.raises(ConfigInvalid, match="add --yes to confirm"):
         confirm(prompts.SettingPrompter(is_interactive=False), "Undo the setup?", assume_yes=False)

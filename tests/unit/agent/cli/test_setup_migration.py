@@ -56,7 +56,7 @@ def configure_postfix(host, file):
 
 
 def expect_undo(host, files):
-    assert host.setup("-undo", "-yes") == 0, host.output
+    assert host.setup("--undo", "--yes") == 0, host.output
     assert host.read_files() == files
     assert not list(host.places.undo_records.rglob("*.json"))
 
@@ -89,7 +89,7 @@ def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, ste
     host.rejected_text = ""
     host.unrouted = {}
     host.uninstallable = ""
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated(*NAMES)
     assert host.server.ordered.count("a.test") == 1
     expect_undo(host, files)
@@ -149,9 +149,9 @@ def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count)
         assert host.migrate() in {1, 130}
     finally:
         signal.signal(signal.SIGINT, handler)
-    assert "setup -retry" in host.output
+    assert "setup --retry" in host.output
     assert ("/le/" in host.sites.read_text(), host.list_stopped_renewals()) == (False, set())
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated(*NAMES)
 
 
@@ -161,19 +161,19 @@ def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
     host.server.decision = decision
     assert (host.migrate(), host.read_files()) == (1, files)
     host.server.decision = MigrationState.CONFIRMED
-    assert host.setup("-retry") == retry_code, host.output
+    assert host.setup("--retry") == retry_code, host.output
 
 
 def test_dry_run_shows_the_edits_and_submits_nothing(host):
     files = host.read_files()
-    assert (host.migrate("-dry-run"), host.read_files(), host.events) == (0, files, ["POST "])
+    assert (host.migrate("--dry-run"), host.read_files(), host.events) == (0, files, ["POST "])
     assert host.output.count("+  ssl_certificate ") == 2
     assert not host.places.config.parent.exists()
 
 
 def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
     host.server.status = replace(host.server.status, given_names=(("b.test",),))
-    assert (host.migrate(), "add -yes" in host.output) == (1, True)
+    assert (host.migrate(), "add --yes" in host.output) == (1, True)
     host.add_site("shop.test", "alias.test")
     host.server.status = replace(host.server.status, given_names=(("new.test",), ("shop.test",)))
     assert host.migrate() == 0, host.output
@@ -184,7 +184,7 @@ def test_host_without_the_relay_gets_the_lines_before_any_order(host):
     host.relay_obstacle = "the relay needs systemd"
     assert (host.migrate(), host.server.ordered) == (3, [])
     assert "proxy_pass" in host.output
-    assert (host.setup("-retry"), host.list_sockets()) == (0, [])
+    assert (host.setup("--retry"), host.list_sockets()) == (0, [])
 
 
 def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(host):
@@ -195,10 +195,10 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     assert (host.server.results["b.test"], host.list_stopped_renewals()) == ("manual_step", {"a.test"})
 
     host.unrouted = {"b.test": "status 403"}
-    assert (host.setup("-retry"), host.server.results["b.test"]) == (3, "manual_step"), "nginx needs the certificate"
+    assert (host.setup("--retry"), host.server.results["b.test"]) == (3, "manual_step"), "nginx needs the certificate"
     host.unrouted = {}
     configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated(*NAMES)
     (export,) = host.places.load_config(pull_only=True).certificates_by_identity["le/b.test"].exports
     assert export.post_cmd_run == "postfix reload"
@@ -208,13 +208,13 @@ def test_other_service_needs_the_new_files_and_a_reload_command(host):
     write(host.root, {"etc/app/app.conf": f"cert = {host.root}/etc/letsencrypt/live/b.test/fullchain.pem\n"})
     assert (host.migrate(), "Point app" in host.output) == (3, True)
     write(host.root, {"etc/app/app.conf": ""})
-    assert (host.setup("-retry"), "Point app" in host.output, "-reload-command" in host.output) == (3, False, True)
+    assert (host.setup("--retry"), "Point app" in host.output, "--reload-command" in host.output) == (3, False, True)
     folder = f"{host.root}/etc/ssl/acme-manager/app"
     editor = ConfigEditor.load(host.places)
     editor.update((*editor.locate_entry("le/b.test"), "exports", 0), {}, {"post_cmd_run": "systemctl reload app"})
     host.places.config.write_text(editor.text)
     assert folder in editor.text
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated(*NAMES)
 
 
@@ -228,13 +228,13 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
     assert (host.migrate(), host.list_sockets()) == (3, [])
     assert ("port 80 stays free" in host.output) == has_other_certificate
     configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
-    assert (host.setup("-retry"), host.list_sockets()) == ((3, []) if has_other_certificate else (0, ["PUBLIC"]))
+    assert (host.setup("--retry"), host.list_sockets()) == ((3, []) if has_other_certificate else (0, ["PUBLIC"]))
     assert ("port 80 stays free for certbot's certificate other.test" in host.output) == has_other_certificate
     files = host.read_files()
-    assert (host.setup("-undo", "-yes"), host.read_files()) == (1, files), "Postfix still reads the agent's files"
+    assert (host.setup("--undo", "--yes"), host.read_files()) == (1, files), "Postfix still reads the agent's files"
     assert "postconf -X smtpd_tls_chain_files" in host.output
     configure_postfix(host, host.root / "etc/letsencrypt/live/mail.test/fullchain.pem")
-    assert (host.setup("-undo", "-yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
+    assert (host.setup("--undo", "--yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
 
 
 def test_script_gets_no_key_and_keeps_certbot_renewing(host):
@@ -242,7 +242,7 @@ def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     assert (host.migrate(), host.list_stopped_renewals()) == (0, {"a.test"})
     assert "Not selected by default: a script" in host.output
     assert "exports" not in host.places.config.read_text()
-    host.setup("-undo", "-dry-run")
+    host.setup("--undo", "--dry-run")
     assert "the migration of a.test, b.test" in host.output
 
 
@@ -255,7 +255,7 @@ def test_nothing_is_ordered_while_a_script_needs_a_renewal_that_the_route_would_
     assert (host.migrate(), host.server.ordered, host.read_files()) == (3, [], files)
     assert "would block the renewals of certbot's certificate a.test" in host.output
     (host.root / "usr/local/bin/copy").unlink()
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated("a.test")
 
 
@@ -269,7 +269,7 @@ def test_client_behind_a_proxy_keeps_its_challenges_and_sites_until_the_manual_s
         text = host.sites.read_text()
         assert ("$host = b.test" in text, "le/b.test" in text, "le/a.test" in text) == (False, False, True)
     configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     host.expect_migrated(*NAMES)
     configure_postfix(host, old_file)
     expect_undo(host, files)
@@ -299,7 +299,7 @@ def test_route_blocks_only_the_clients_that_need_forwarding(host, authenticator,
 def test_proposal_names_the_file_of_a_site_without_tls(host):
     write(host.root, {"etc/nginx/blog": "server { listen 80; server_name blog.test; }\n"})
     host.sites.write_text(f"{host.sites.read_text()}include blog;\n")
-    host.migrate("-dry-run")
+    host.migrate("--dry-run")
     assert f"Used by: nginx ({host.root}/etc/nginx/blog)" in host.output
 
 
@@ -312,7 +312,7 @@ def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     assert (host.migrate(), "To stop the renewals of acme.sh" in host.output) == (0, True)
     (folder / "a.test.conf").rename(folder / "a.test.conf.removed")
     assert (host.migrate(), "To stop the renewals" in host.output) == (0, False)
-    assert host.setup("-undo", "-yes") == 0
+    assert host.setup("--undo", "--yes") == 0
     assert "run: mv " in host.output.splitlines()[-1]
 
 
@@ -323,15 +323,15 @@ def test_agent_forgets_the_certificates_that_return_to_certbot(host):
     state_file = trio.run(open_state_file, common)
     for name in ("a.test", "b.test"):
         trio.run(state_file.mark_as_created_here, f"le/{name}", Certificate(issuer="le", domain=name))
-    assert (host.setup("-retry"), list(trio.run(open_state_file, common).entries)) == (3, ["le/a.test"])
-    assert (host.setup("-undo", "-yes"), list(trio.run(open_state_file, common).entries)) == (0, [])
+    assert (host.setup("--retry"), list(trio.run(open_state_file, common).entries)) == (3, ["le/a.test"])
+    assert (host.setup("--undo", "--yes"), list(trio.run(open_state_file, common).entries)) == (0, [])
 
 
 def test_undo_refuses_expired_files(host):
     assert host.migrate() == 0
     host.add_lineage("b.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     files = host.read_files()
-    assert (host.setup("-undo", "-yes"), host.read_files()) == (1, files)
+    assert (host.setup("--undo", "--yes"), host.read_files()) == (1, files)
     assert "expired" in host.output
 
 
@@ -354,11 +354,11 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     text = host.sites.read_text()
     assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
     assert "$host = b.test" not in text, "the route would take certbot's challenges"
-    assert (host.setup("-undo", "-yes"), host.sites.read_text()) == (1, text), "the server lists no certificate"
+    assert (host.setup("--undo", "--yes"), host.sites.read_text()) == (1, text), "the server lists no certificate"
     assert "Restore the certificate" in host.output
     restored = Certificate(owner="web", issuer="le", domain="b.test", uid="uid-b.test")
     monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [restored])
-    assert host.setup("-undo", "-yes") == 0, host.output
+    assert host.setup("--undo", "--yes") == 0, host.output
     host.expect_migrated(*NAMES)
     expect_undo(host, files)
 
@@ -367,7 +367,7 @@ def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host)
     files = host.read_files()
     assert host.migrate() == 0
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
-    assert (host.setup("-undo", "-all", "-yes"), host.read_files()) == (0, files)
+    assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (0, files)
 
 
 def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
@@ -378,7 +378,7 @@ def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
     configure_postfix(host, old_file)
     host.migrate()
     configure_postfix(host, folder / "fullchain.pem")
-    assert host.setup("-retry") == 0, host.output
+    assert host.setup("--retry") == 0, host.output
     configure_postfix(host, old_file)
     for service in (str(folder), "le/mail.test"):
         assert remove_service(host.places, service, ServiceRemoveFlags(yes=True)) == 0
@@ -387,15 +387,15 @@ def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
 
 def test_proposal_names_the_certificates_without_a_user(host):
     host.add_lineage("unused.test")
-    host.migrate("-dry-run")
+    host.migrate("--dry-run")
     assert "found to use the files: certbot's certificate unused.test." in host.output
 
 
 def test_second_command_and_flags_of_other_setups_are_refused(host):
-    assert host.migrate("-target=mail") == host.setup("-migrate", "-undo") == 2
+    assert host.migrate("--target=mail") == host.setup("--migrate", "--undo") == 2
     with lock_migrations(host.places):
         assert (host.migrate(), "another command is migrating" in host.output) == (1, True)
-        assert (host.setup("-undo"), "another command is migrating" in host.output) == (1, True)
+        assert (host.setup("--undo"), "another command is migrating" in host.output) == (1, True)
 
 
 def test_install_command_of_a_staging_certificate_leaves_a_trusted_mail_certificate(empty_host, monkeypatch):
@@ -403,5 +403,5 @@ def test_install_command_of_a_staging_certificate_leaves_a_trusted_mail_certific
     configure_postfix(host, host.add_lineage("mail.test"))
     enrollment = HostEnrollment("web", ["mail.test"], {"issuer": "le", "domain": "mail.test"}, "", staging=True)
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
-    assert host.setup("-server=https://acme.test", "-target=mail", f"-folder={host.root}/mail", "-yes") == 1
+    assert host.setup("--server=https://acme.test", "--target=mail", f"--folder={host.root}/mail", "--yes") == 1
     assert ("staging CA" in host.output, host.places.config.exists()) == (True, False)

@@ -1,4 +1,4 @@
-"""`setup -reload`, the hook for a web server on a host without systemd."""
+"""`setup --reload`, the hook for a web server on a host without systemd."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def test_stopped_web_server_is_not_reloaded(tmp_path: Path, monkeypatch: pytest.
 
     with subprocess.Popen([program, __file__, "-"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline(), "the process is running"
-        assert setup_host.main(["-reload=apache"]) == 0
+        assert setup_host.main(["--reload=apache"]) == 0
         assert reload.call_count == 1
 
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # leaves a zombie
-        assert setup_host.main(["-reload=apache"]) == 0
+        assert setup_host.main(["--reload=apache"]) == 0
         assert reload.call_count == 1

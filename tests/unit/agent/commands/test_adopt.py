@@ -104,7 +104,7 @@ def traefik(folder: Path) -> str:
 
 
 def exported(folder: Path) -> str:
-    """Write certificates as `get -json` prints them."""
+    """Write certificates as `get --json` prints them."""
     write(folder, {"example.json": json.dumps([{"ca_issuer": CA, "cert": NEW, "private_key": KEY}], indent=2)})
     return "example.json"
 
@@ -414,7 +414,7 @@ async def test_unknown_issuer_is_reported_immediately(host: Host, tmp_path: Path
     assert "ca/example.com not imported" in text
     assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
     _, text = await run_import(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
-    assert "with an issuer (ca, other), and run -import again:" in text
+    assert "with an issuer (ca, other), and run --import again:" in text
     # The server lists no issuers.
     code, text = await run_import(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")
     assert (code, "ca/example.com imported" in text) == (OK, True)

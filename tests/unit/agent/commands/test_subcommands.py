@@ -158,7 +158,7 @@ async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
 ) -> None:
     host.configure(WWW, OTHER)
     await host.run()
-    with pytest.raises(ConfirmationMissing, match="add -yes"):
+    with pytest.raises(ConfirmationMissing, match="add --yes"):
         await delete(host, NAME, yes=False)
     with pytest.raises(NotFound, match="no certificate 'nobody'"):
         await delete(host, NAME, "nobody")

@@ -50,7 +50,7 @@ def warnings_for(folder, common, entry, *, pull=False, **sections):
 def test_settings_that_pull_only_mode_ignores_warn_only_in_that_mode(tmp_path, common, entry, where, remedy):
     warnings = warnings_for(tmp_path, common, entry, pull=True)
     assert list(warnings) == [where]
-    assert "-client.pull-only" in warnings[where]
+    assert "--client.pull-only" in warnings[where]
     assert remedy in warnings[where]
     assert warnings_for(tmp_path, common, entry) == {}
 
@@ -107,19 +107,19 @@ async def test_pull_only_plan_names_request_fields_that_differ_from_the_server(h
     await host.run()
     host.configure(WWW | {"key_type": "rsa2048"}, {"domain": "new.example.com", "issuer": "ca"})
     reasons = {result.step.identity: result.step.reason for result in (await host.run(pull_only=True)).step_results}
-    assert "key_type in the configuration is ignored with -client.pull-only" in reasons["ca/www.example.com"]
-    assert "not requested, because the agent runs with -client.pull-only" in reasons["ca/new.example.com"]
+    assert "key_type in the configuration is ignored with --client.pull-only" in reasons["ca/www.example.com"]
+    assert "not requested, because the agent runs with --client.pull-only" in reasons["ca/new.example.com"]
     assert "token update TOKEN_ID --install" in reasons["ca/new.example.com"]
 
 
 @pytest.mark.parametrize(
     ("flags", "remedy"),
     [
-        ({"tls_skip_verify": True, "tls_pinned_key": "x"}, "remove -client.tls-skip-verify"),
+        ({"tls_skip_verify": True, "tls_pinned_key": "x"}, "remove --client.tls-skip-verify"),
         ({"tls_ca_file": "ca.pem", "tls_pinned_key": "x"}, "remove either flag"),
-        ({"cleanup_interval": 60.0}, "add -client.cleanup-enabled"),
-        ({"max_deletions": "5", "pull_only": True}, "add -client.cleanup-enabled"),
-        ({"tls_cert_file": "a.pem", "listen_address": ""}, "set -server.listen-address"),
+        ({"cleanup_interval": 60.0}, "add --client.cleanup-enabled"),
+        ({"max_deletions": "5", "pull_only": True}, "add --client.cleanup-enabled"),
+        ({"tls_cert_file": "a.pem", "listen_address": ""}, "set --server.listen-address"),
     ],
 )
 def test_flags_without_effect_warn(flags, remedy):
@@ -129,10 +129,10 @@ def test_flags_without_effect_warn(flags, remedy):
 
 def test_config_check_prints_the_warnings_and_succeeds(tmp_path, capsys):
     warnings_for(tmp_path, {}, {"key_renewal": "renew"})
-    flags = [f"-client.config-path={tmp_path}/client-config.yml", "-client.pull-only", "-client.cleanup-interval=1m"]
-    assert main(["-config-check", *flags]) == 0
+    flags = [f"--client.config-path={tmp_path}/client-config.yml", "--client.pull-only", "--client.cleanup-interval=1m"]
+    assert main(["--config-check", *flags]) == 0
     flag_warning, setting_warning, result = capsys.readouterr().out.splitlines()
-    assert "-client.cleanup-interval" in flag_warning
+    assert "--client.cleanup-interval" in flag_warning
     assert "reuse_key" in setting_warning
     assert result == "config file is valid"
 

@@ -250,7 +250,7 @@ def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:
         load_agent_config(path, {}, pull=True)
     (error,) = caught.value.validation_errors
     assert error.where == "common.certificate_dir"
-    assert "-client.pull-only" in error.message
+    assert "--client.pull-only" in error.message
 
 
 @pytest.mark.parametrize("enabled", [True, False])

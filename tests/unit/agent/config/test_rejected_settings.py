@@ -1,4 +1,4 @@
-"""Settings that `-config-check` rejects. The agent still runs with them, because earlier releases accepted them."""
+"""Settings that `--config-check` rejects. The agent still runs with them, because earlier releases accepted them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def checked(path: Path) -> tuple[AgentConfig, dict[str, str]]:
     """Return the configuration that the agent runs with, and the warnings that fail the check."""
     loaded = load_agent_config(path, {})
     messages = {warning.where: warning.message for warning in loaded.strict_warnings}
-    assert main(["-config-check", f"-client.config-path={path}"]) == (1 if messages else 0)
+    assert main(["--config-check", f"--client.config-path={path}"]) == (1 if messages else 0)
     return loaded.config, messages
 
 
@@ -99,10 +99,10 @@ def test_config_without_key_storage_warns_that_nothing_is_requested(
     written: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Pull-only mode is a command-line flag, so the file alone can't show whether it is intended."""
-    for common, flags in (({}, ("-client.pull-only",)), ({"certificate_deploy": True}, ()), ({}, ())):
+    for common, flags in (({}, ("--client.pull-only",)), ({"certificate_deploy": True}, ()), ({}, ())):
         assert "no certificates will be ordered" not in capsys.readouterr().out
         written.write_text(yaml.safe_dump({"common": {"certificate_dir": "certs", **common}, "certificate": [A]}))
-        assert main(["-config-check", f"-client.config-path={written}", *flags]) == 0
+        assert main(["--config-check", f"--client.config-path={written}", *flags]) == 0
     assert "warning: common: no certificates will be ordered" in capsys.readouterr().out
 
 
@@ -217,7 +217,7 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
 @pytest.mark.parametrize("key", ["labels", "profile", "owner", "domain", "key_type", "renewal_days", "check"])
 def test_a_private_key_is_refused_and_never_quoted(written: Path, capsys: pytest.CaptureFixture[str], key: str) -> None:
     written.write_text(yaml.safe_dump({"certificate": [{**A, key: PASTED}]}))
-    assert main(["-config-check", f"-client.config-path={written}"]) == 1
+    assert main(["--config-check", f"--client.config-path={written}"]) == 1
     output = "".join(capsys.readouterr())
     assert f"certificate[0].{key}: contains a private key" in output
     assert not any(line in output for line in PASTED.splitlines())

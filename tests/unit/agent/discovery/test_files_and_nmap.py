@@ -80,7 +80,7 @@ async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_passwor
     assert await report(host, str(keystore.parent)) == INCOMPLETE
     errors = capsys.readouterr().err
     assert f"{keystore}: the file is a PKCS#12 keystore that is protected by a password" in errors
-    assert "-password-file" in errors
+    assert "--password-file" in errors
     (host.folder / "password").write_text("secret\n")
     flags = attrs.evolve(host.runner().flags, password_file=str(host.folder / "password"))
     assert await AgentSubcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK

@@ -184,7 +184,7 @@ async def test_null_from_the_go_server_is_an_empty_list() -> None:
 
 
 LIST = f"{FIRST_URL}/certificate/metadata"
-RIGHT = "check that -client.manager-url is the URL of the server's API"
+RIGHT = "check that --client.manager-url is the URL of the server's API"
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ RIGHT = "check that -client.manager-url is the URL of the server's API"
         (
             httpx.Response(301, headers={"Location": "https://one.test/api/v1/certificate/metadata"}),
             f"{LIST} redirects to https://one.test/api/v1/certificate/metadata (HTTP status 301); "
-            "set -client.manager-url to https://one.test/api/v1, and restart this program",
+            "set --client.manager-url to https://one.test/api/v1, and restart this program",
         ),
         (
             httpx.Response(302, headers={"Location": "//me:pw@sso.test/login?state=secret#x"}),

@@ -146,15 +146,15 @@ def test_tls_context_is_cached_until_a_file_changes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "where"),
     [
-        ({"manager_token": ""}, "-client.token-file"),
-        ({"token_file": "/nowhere"}, "-client.token-file"),
-        ({"manager_url": "ftp://x/api/v1"}, "-client.manager-url"),
-        ({"manager_url": ","}, "-client.manager-url"),
-        ({"manager_url": "https://me:hush@x"}, "-client.manager-url"),
-        ({"manager_url": "https://x/api/v1?token=hush"}, "-client.manager-url"),
-        ({"tls_ca_file": "/nowhere"}, "-client.tls-ca-file"),
-        ({"client_cert_file": "/nowhere"}, "-client.tls-cert-file"),
-        ({"client_cert_file": "/nowhere", "client_key_file": "/nowhere"}, "-client.tls-cert-file"),
+        ({"manager_token": ""}, "--client.token-file"),
+        ({"token_file": "/nowhere"}, "--client.token-file"),
+        ({"manager_url": "ftp://x/api/v1"}, "--client.manager-url"),
+        ({"manager_url": ","}, "--client.manager-url"),
+        ({"manager_url": "https://me:hush@x"}, "--client.manager-url"),
+        ({"manager_url": "https://x/api/v1?token=hush"}, "--client.manager-url"),
+        ({"tls_ca_file": "/nowhere"}, "--client.tls-ca-file"),
+        ({"client_cert_file": "/nowhere"}, "--client.tls-cert-file"),
+        ({"client_cert_file": "/nowhere", "client_key_file": "/nowhere"}, "--client.tls-cert-file"),
     ],
 )
 def test_invalid_setting_error_names_the_flag(flags: dict[str, Any], where: str) -> None:
@@ -216,7 +216,7 @@ async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() 
         with pytest.raises(httpx.ConnectError) as caught:
             await ask(server.url, other)
         assert f"the server's key is {pin}, which is not the pinned key" in str(caught.value)
-        assert "-client.tls-pinned-key" in describe_connection_error(server.url, caught.value)
+        assert "--client.tls-pinned-key" in describe_connection_error(server.url, caught.value)
         assert len(recorder.scopes) == request_count
 
 
@@ -235,8 +235,8 @@ async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() 
             (2101, 2102),
             "(certificate is not yet valid); the certificate must be replaced, unless this host's clock is wrong",
         ),
-        (authority(), "elsewhere.test", (2001, 2101), "set -client.manager-url to a host name"),
-        (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set -client.tls-ca-file to a file with"),
+        (authority(), "elsewhere.test", (2001, 2101), "set --client.manager-url to a host name"),
+        (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set --client.tls-ca-file to a file with"),
     ],
 )
 async def test_untrusted_certificate_error_gives_advice(
@@ -275,7 +275,7 @@ async def test_untrusted_certificate_error_gives_advice(
 def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], expected_message: str) -> None:
     with pytest.raises(ConfigInvalid, match=expected_message) as caught:
         read(**{"manager_token": TOKEN, "manager_url": "https://x/api/v1", **flags})
-    assert [error.where for error in caught.value.validation_errors] == ["-client.tls-pinned-key"]
+    assert [error.where for error in caught.value.validation_errors] == ["--client.tls-pinned-key"]
 
 
 def test_advice_for_a_refused_token_file_covers_enrolled_hosts(tmp_path: Path) -> None:
@@ -300,7 +300,7 @@ def test_unit_token_file_is_reread_with_the_credential_copy_as_fallback(tmp_path
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"for_setup": True}, "set -client.tls-cert-file and -client.tls-key-file for `setup`, and run it again"),
+        ({"for_setup": True}, "set --client.tls-cert-file and --client.tls-key-file for `setup`, and run it again"),
         (
             {"client_certificate_file": "/host.crt"},
             "client certificate /host.crt. Append the intermediate certificates",

@@ -89,7 +89,7 @@ def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(
     ("flags", "entry", "is_pull_only"),
     [
         ("", "{install: www}", False),
-        ("-client.pull-only", "{install: www}", True),
+        ("--client.pull-only", "{install: www}", True),
         ("", "{domain: a.test, issuer: ca}", True),
     ],
 )
@@ -105,11 +105,11 @@ def test_mode_of_a_host_that_enrolls_again(tmp_path: Path, flags: str, entry: st
 def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
     places.defaults.parent.mkdir(parents=True)
-    places.defaults.write_text('FLAGS="-log.level debug -client.tls-pinned-key=old -client.tls-key-file /old.key"\n')
+    places.defaults.write_text('FLAGS="--log.level debug --client.tls-pinned-key=old --client.tls-key-file /old.key"\n')
     assert places.read_client_certificate_paths() == ("", "/old.key")
     places.write_server_connection_settings("https://manager.test", "", "token", {})
     places.write_client_certificate_flags("/new.crt", "/new.key")
-    flags = "-log.level debug -client.tls-cert-file=/new.crt -client.tls-key-file=/new.key"
+    flags = "--log.level debug --client.tls-cert-file=/new.crt --client.tls-key-file=/new.key"
     assert f"FLAGS='{flags}'\n" in read_text_file(places.defaults)
 
 

@@ -601,4 +601,4 @@ async def test_fix_names_the_export_for_all_ports_of_its_service(host: Host, tmp
     observed = add_export_folders(list_local_services(load_agent_config(config_file, {}).config), observed)
     assert [observation.folder for observation in observed] == [f"{tmp_path}/mail"] * 2
     message = (await combine_observations_into_result(observed, ours, NOW)).message
-    assert ("setup -retry" in message, "post_cmd_run" in message) == (True, False)
+    assert ("setup --retry" in message, "post_cmd_run" in message) == (True, False)

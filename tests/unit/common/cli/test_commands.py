@@ -41,7 +41,7 @@ def run_until_exit(program, words, capsys):
 @pytest.mark.parametrize("program", [SERVER, AGENT], ids=["server", "agent"])
 def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
     for names, command in command_paths(program):
-        code, text, errors = run_until_exit(program, [*names, "-help"], capsys)
+        code, text, errors = run_until_exit(program, [*names, "--help"], capsys)
         assert (code, errors) == (0, "")
         assert text.startswith(" ".join(("Usage:", program.name, *names)))
         assert command.summary in " ".join(text.split())
@@ -58,11 +58,11 @@ def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
 
 
 def test_help_shows_the_flags_of_the_command_and_help_all_shows_the_rest(capsys):
-    restore = run_until_exit(SERVER, ["restore", "-backup.interval=bad", "-h"], capsys)[1]
-    assert "  -backup.identity-file string\n" in restore
-    assert "-dns.list" not in restore
-    assert "-ring.memberlist.join" not in run_until_exit(SERVER, ["-help"], capsys)[1]
-    assert "-ring.memberlist.join" in run_until_exit(SERVER, ["-help-all"], capsys)[1]
+    restore = run_until_exit(SERVER, ["restore", "--backup.interval=bad", "-h"], capsys)[1]
+    assert "  --backup.identity-file string\n" in restore
+    assert "--dns.list" not in restore
+    assert "--ring.memberlist.join" not in run_until_exit(SERVER, ["--help"], capsys)[1]
+    assert "--ring.memberlist.join" in run_until_exit(SERVER, ["--help-all"], capsys)[1]
 
 
 @pytest.mark.parametrize("program", [server, agent])
@@ -70,23 +70,23 @@ def test_version_is_a_command_and_a_flag(program, capsys):
     assert program.main(["version"]) == 0
     printed = capsys.readouterr().out
     assert printed.startswith(f"{program.PROGRAM}, version ")
-    assert program.main(["-version"]) == 0
+    assert program.main(["--version"]) == 0
     assert capsys.readouterr().out == printed
 
 
 @pytest.mark.parametrize(
     ("program", "words", "command", "arguments"),
     [
-        (AGENT, "-json status", "status", []),
-        (AGENT, "-client.config-path list renew -yes status", "renew", ["status"]),
-        (AGENT, "-client.config-path list", "", []),
-        (AGENT, "-web-server nginx setup", "setup", []),
+        (AGENT, "--json status", "status", []),
+        (AGENT, "--client.config-path list renew --yes status", "renew", ["status"]),
+        (AGENT, "--client.config-path list", "", []),
+        (AGENT, "--web-server nginx setup", "setup", []),
         (AGENT, "renew help", "renew", ["help"]),
-        (SERVER, "-ring.instance-id init", "", []),
-        (SERVER, "-issuer backup init", "init", []),
-        (SERVER, "-storage embedded init", "init", []),
-        (SERVER, "-new api-key anna", "api-key", ["anna"]),
-        (SERVER, "-config-path c.yml storage -ring.instance-port 1 restore status", "storage restore", ["status"]),
+        (SERVER, "--ring.instance-id init", "", []),
+        (SERVER, "--issuer backup init", "init", []),
+        (SERVER, "--storage embedded init", "init", []),
+        (SERVER, "--new api-key anna", "api-key", ["anna"]),
+        (SERVER, "--config-path c.yml storage --ring.instance-port 1 restore status", "storage restore", ["status"]),
     ],
 )
 def test_flags_may_come_before_or_after_the_command(program, words, command, arguments):
@@ -100,17 +100,17 @@ def test_flags_may_come_before_or_after_the_command(program, words, command, arg
     [
         (SERVER, "bakup file -typo", "did you mean 'acme-manager-server backup'?"),
         (SERVER, "status", "did you mean 'acme-manager-server storage status'?"),
-        (SERVER, "config-check", "did you mean 'acme-manager-server -config-check'?"),
+        (SERVER, "config-check", "did you mean 'acme-manager-server --config-check'?"),
         (SERVER, "help restor", "did you mean 'acme-manager-server restore'?"),
-        (SERVER, "xyzzy", "'acme-manager-server -help' lists the commands"),
+        (SERVER, "xyzzy", "'acme-manager-server --help' lists the commands"),
         (SERVER, "storage snapshto", "did you mean 'acme-manager-server storage snapshot'?"),
         (SERVER, "storage", "COMMAND is missing; choose one of: status, create,"),
         (SERVER, "storage forget", "ADDRESS is missing; usage: acme-manager-server storage forget ADDRESS"),
-        (SERVER, "-confg-path c.yml", "did you mean -config-path?"),
-        (SERVER, "init -contcat a@example.com", "did you mean -contact?"),
+        (SERVER, "-confg-path c.yml", "did you mean --config-path?"),
+        (SERVER, "init -contcat a@example.com", "did you mean --contact?"),
         (SERVER, "join", "HOST is missing"),
         (AGENT, "acme-kye", "did you mean 'acme-manager-client eab'?"),
-        (AGENT, "-jsno status", "did you mean -json?"),
+        (AGENT, "-jsno status", "did you mean --json?"),
     ],
 )
 def test_a_typo_gets_one_line_with_advice(program, words, advice, capsys):
@@ -128,7 +128,7 @@ def test_eab_and_acme_key_are_the_same_command(monkeypatch, tmp_path):
 
     monkeypatch.setattr(AgentSubcommands, "eab", record)
     for name in ("eab", "acme-key"):
-        assert agent.main([name, "certbot", f"-client.config-path={tmp_path}/none.yml"]) == 0
+        assert agent.main([name, "certbot", f"--client.config-path={tmp_path}/none.yml"]) == 0
     assert calls == [["certbot"], ["certbot"]]
 
 
@@ -152,26 +152,26 @@ def run_on_terminal(program, words):
 def test_errors_are_sentences_on_a_terminal_and_log_records_elsewhere(tmp_path, capsys):
     config = tmp_path / "config.yml"
     config.write_text("isuer: {}\n")
-    words = [f"-config-path={config}"]
+    words = [f"--config-path={config}"]
     code, output = run_on_terminal(server, words)
     assert code == 1
     assert f"Error in {config}: isuer: unknown key" in output
     assert "level=" not in output
-    assert run_on_terminal(server, [*words, "-log.format=json"])[1].startswith('{"ts":')
+    assert run_on_terminal(server, [*words, "--log.format=json"])[1].startswith('{"ts":')
     assert server.main(words) == 1
     assert capsys.readouterr().out.startswith("ts=")
 
 
 def test_warnings_of_a_command_are_sentences_on_a_terminal(tmp_path):
-    words = ["renew", f"-client.config-path={tmp_path}/none.yml", "-client.manager-token=secret"]
-    code, output = run_on_terminal(agent, [*words, "-client.manager-url=ftp://127.0.0.1"])
+    words = ["renew", f"--client.config-path={tmp_path}/none.yml", "--client.manager-token=secret"]
+    code, output = run_on_terminal(agent, [*words, "--client.manager-url=ftp://127.0.0.1"])
     assert code == 1
     assert [line.partition(":")[0] for line in output.splitlines()] == ["Warning", "Error"]
 
 
 @pytest.mark.parametrize(
     ("program", "words"),
-    [(SERVER, "backup folder -backup.keep=30 -backup.keep=1"), (AGENT, "delete mail -dry-run -dry-run=false")],
+    [(SERVER, "backup folder --backup.keep=30 --backup.keep=1"), (AGENT, "delete mail --dry-run --dry-run=false")],
 )
 def test_a_command_refuses_two_values_for_a_safeguard(program, words, capsys):
     code, _, errors = run_until_exit(program, words.split(), capsys)
@@ -180,7 +180,7 @@ def test_a_command_refuses_two_values_for_a_safeguard(program, words, capsys):
 
 @pytest.mark.parametrize(
     ("program", "command", "flag"),
-    [(SERVER, [], "-config-path"), (SERVER, ["init"], "-names"), (AGENT, [], "-client.manager-token")],
+    [(SERVER, [], "--config-path"), (SERVER, ["init"], "--names"), (AGENT, [], "--client.manager-token")],
 )
 def test_an_overridden_flag_causes_a_warning_without_its_values(program, command, flag, capsys):
     parse_command_line(program, [f"{flag}=secret1", *command, flag, "secret2"])
@@ -190,7 +190,7 @@ def test_an_overridden_flag_causes_a_warning_without_its_values(program, command
 
 
 def test_equal_values_and_lists_cause_no_warning(capsys):
-    parse_command_line(SERVER, ["-cleanup", "-cleanup=true", "-backup.recipient=a", "-backup.recipient=b"])
+    parse_command_line(SERVER, ["--cleanup", "--cleanup=true", "--backup.recipient=a", "--backup.recipient=b"])
     assert capsys.readouterr() == ("", "")
 
 
@@ -201,7 +201,7 @@ def test_every_server_command_that_changes_data_has_a_dry_run():
         if not command.commands
         and "dry-run" not in {flag.name for flag in ParsedCommandLine((SERVER, command), []).declared_flags}
     }
-    assert without_dry_run <= READ_ONLY_SERVER_COMMANDS, "add -dry-run, or list the command as read-only"
+    assert without_dry_run <= READ_ONLY_SERVER_COMMANDS, "add --dry-run, or list the command as read-only"
 
 
 def test_every_server_command_has_a_handler():

@@ -20,14 +20,14 @@ def test_version_is_printed_without_importing_dependencies(name: str) -> None:
         bases = "trio hypercorn quart httpx hvac acme cryptography dns attr attrs cattrs prometheus_client yaml"
         assert not sys.modules.keys() & set(bases.split())
     """
-    command = [sys.executable, "-c", body, "-version"]
+    command = [sys.executable, "-c", body, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith(f"acme-manager-{name}, version ")
 
 
 @pytest.mark.parametrize(
-    ("name", "flag", "expected_output"), [("server", "-dns.list", "雨云"), ("client", "renew -help", "…")]
+    ("name", "flag", "expected_output"), [("server", "--dns.list", "雨云"), ("client", "renew --help", "…")]
 )
 def test_non_unicode_locale_works(name: str, flag: str, expected_output: str) -> None:
     body = f"import sys; from acme_manager.common.cli.start import {name}; sys.exit({name}())"
@@ -58,7 +58,7 @@ def test_an_interrupt_while_the_program_is_imported_ends_it_quietly(name: str) -
 
 @pytest.mark.parametrize(
     ("name", "flag", "buffered"),
-    [("server", "-dns.list", True), ("server", "-version", True), ("client", "-help", False)],
+    [("server", "--dns.list", True), ("server", "--version", True), ("client", "--help", False)],
 )
 def test_closed_output_pipe_is_handled(name: str, flag: str, buffered: bool) -> None:
     reader, output = os.pipe()

@@ -192,7 +192,7 @@ def test_a_checksum_may_have_a_prefix_and_capitals(file: File, plugin: Path) -> 
 
 def test_a_plugin_without_checksum_loads_only_where_that_is_allowed(file: File, plugin: Path) -> None:
     file.common["plugins"] = [{"name": "p", "path": str(plugin)}]
-    assert "-allow-unverified-plugins" in file.validation_errors()["common.plugins[0].checksum"]
+    assert "--allow-unverified-plugins" in file.validation_errors()["common.plugins[0].checksum"]
     assert file.load(allow_unverified_plugins=True).common.plugins[0].timeout == 30
 
 
@@ -493,7 +493,7 @@ def test_exponential_yaml_aliases_are_cheap(file: File) -> None:
 
 def test_a_missing_file_is_named_with_the_flag_that_names_it(tmp_path: Path) -> None:
     with pytest.raises(
-        ConfigInvalid, match=r"nope\.yml: can't be read: No such file or directory; set the path with -config-path"
+        ConfigInvalid, match=r"nope\.yml: can't be read: No such file or directory; set the path with --config-path"
     ):
         load_config(tmp_path / "nope.yml", {})
 

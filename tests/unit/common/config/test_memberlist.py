@@ -13,7 +13,7 @@ def test_ineffective_flags_are_reported_when_set() -> None:
     given = Flags().ring_memberlist
     assert list_ineffective_flags(given) == []
     changed = {**given, "abort-if-join-fails": True, "gossip-nodes": 5}
-    assert list_ineffective_flags(changed) == ["-ring.memberlist.abort-if-join-fails"]
+    assert list_ineffective_flags(changed) == ["--ring.memberlist.abort-if-join-fails"]
 
 
 def test_unencrypted_gossip_is_not_presented_as_encrypted() -> None:

@@ -1,4 +1,4 @@
-"""Commonly mistyped values either work, or fail `-config-check` with the cause while a running server continues."""
+"""Commonly mistyped values either work, or fail `--config-check` with the cause while a running server continues."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ async def test_only_a_flag_for_the_latest_cluster_allows_an_empty_start(tmp_path
         for flag in ("", "true", *cluster_ids[-3:]):
             reason = await build_markers(tmp_path, *secrets, start_empty=flag).explain_why_not_to_start_empty()
             assert bool(reason) is (flag != cluster_ids[-1])
-            assert not reason or f"-storage.start-empty={cluster_ids[-1]} " in reason
+            assert not reason or f"--storage.start-empty={cluster_ids[-1]} " in reason
         if rng.random() < 0.5:
             cluster_ids.append(rng.randbytes(8).hex())
     assert not await build_markers(tmp_path, StorageSecret(bytes(32))).explain_why_not_to_start_empty()
@@ -77,7 +77,7 @@ async def test_damaged_marker_still_counts_and_an_unwritable_folder_only_warns(t
     assert ["etc/storage-markers" in entry["error"] for entry in logs] == [True]
     (marker_file,) = (tmp_path / "var/storage-markers").iterdir()
     marker_file.write_bytes(b"\xff")
-    assert "-storage.start-empty=unknown" in await markers.explain_why_not_to_start_empty()
+    assert "--storage.start-empty=unknown" in await markers.explain_why_not_to_start_empty()
 
 
 @pytest.mark.exhaustive

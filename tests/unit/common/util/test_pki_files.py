@@ -117,7 +117,9 @@ def client_ca_context(path):
 
 
 CA_OPTIONS = {
-    "-client.tls-ca-file": lambda path: build_connection_settings(AgentFlags(tls_ca_file=str(path)), AGENT_ENVIRON).tls,
+    "--client.tls-ca-file": lambda path: (
+        build_connection_settings(AgentFlags(tls_ca_file=str(path)), AGENT_ENVIRON).tls
+    ),
     "ca_bundle": lambda path: transport._load_trusted_roots(IssuerConfig(name="ca", ca_dir_url="", ca_bundle=path), {}),
     "LEGO_CA_CERTIFICATES": lambda path: transport._load_trusted_roots(
         IssuerConfig(name="ca", ca_dir_url=""), {"LEGO_CA_CERTIFICATES": str(path)}
@@ -130,10 +132,10 @@ KEY_PAIR_OPTIONS = {
     "tls.cert_file": lambda chain, key: server_tls.create_server_ssl_context(
         credentials(cert_file=chain, key_file=key)
     ),
-    "-server.tls-cert-file": lambda chain, key: agent_metrics._create_metrics_tls_context(
+    "--server.tls-cert-file": lambda chain, key: agent_metrics._create_metrics_tls_context(
         AgentFlags(tls_cert_file=str(chain), tls_key_file=str(key))
     ),
-    "-client.tls-cert-file": lambda chain, key: (
+    "--client.tls-cert-file": lambda chain, key: (
         build_connection_settings(AgentFlags(client_cert_file=str(chain), client_key_file=str(key)), AGENT_ENVIRON).tls
     ),
 }

@@ -1,4 +1,4 @@
-"""`-dns.list` and `-dns.show`: no configuration is needed."""
+"""`--dns.list` and `--dns.show`: no configuration is needed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from acme_manager.server.cli import main as server
 
 
 def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-dns.list"]) == 0
+    assert server.main(["--dns.list"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 200
     assert any(line.split()[:3] == ["rfc2136", "verified", "built"] for line in lines)
@@ -19,7 +19,7 @@ def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.
 
 
 def test_all_variables_of_a_provider_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-dns.show", "ovh"]) == 0
+    assert server.main(["--dns.show", "ovh"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "# OVH. In config.yml: dns_challenge: ovh"
     assert {"OVH_ENDPOINT=", "OVH_APPLICATION_KEY=", "# OVH_TTL="} <= set(lines)
@@ -34,5 +34,5 @@ def test_shown_variables_can_be_pasted_into_an_env_file() -> None:
 
 
 def test_unknown_provider_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-dns.show", "ohv"]) == 1
+    assert server.main(["--dns.show", "ohv"]) == 1
     assert "DNS provider 'ohv' does not exist; did you mean 'ovh'?" in capsys.readouterr().err

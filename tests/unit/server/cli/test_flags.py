@@ -71,14 +71,14 @@ def test_the_gossip_flags_of_an_existing_unit_file_are_accepted() -> None:
         Flags,
         "acme-manager-server",
         [
-            "-ring.memberlist.join=a:7946",
-            "-ring.memberlist.join=b:7946",
-            "-ring.memberlist.bind-addr=127.0.0.1",
-            "-ring.memberlist.compression-enabled=false",
-            "-ring.memberlist.gossip-interval=1s",
-            "-ring.memberlist.tls-enabled",
-            "-ring.keep-instance-in-ring-on-shutdown=false",
-            "-ring.instance-interface-names=eth0",
+            "--ring.memberlist.join=a:7946",
+            "--ring.memberlist.join=b:7946",
+            "--ring.memberlist.bind-addr=127.0.0.1",
+            "--ring.memberlist.compression-enabled=false",
+            "--ring.memberlist.gossip-interval=1s",
+            "--ring.memberlist.tls-enabled",
+            "--ring.keep-instance-in-ring-on-shutdown=false",
+            "--ring.instance-interface-names=eth0",
         ],
     )
     gossip = flags.ring_memberlist

@@ -1,4 +1,4 @@
-"""`-health`, against the real server and against listeners that respond differently."""
+"""`--health`, against the real server and against listeners that respond differently."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_failure_is_reported_without_importing_the_server(address: str, expected
         "sys.exit(code if not {'trio', 'httpx', 'yaml', 'structlog'} & set(sys.modules) else 9)"
     )
     done = subprocess.run(
-        [sys.executable, "-c", run, f"-server.listen-address={address}", "-log.level=debug", "-health"],
+        [sys.executable, "-c", run, f"--server.listen-address={address}", "--log.level=debug", "--health"],
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (1, "")

@@ -74,7 +74,7 @@ def test_the_server_gets_flags_configuration_and_variables(
 ) -> None:
     (config.parent / ".env").write_text("FROM_FILE=1\nFROM_BOTH=file\n")
     monkeypatch.setenv("FROM_BOTH", "process")
-    assert server.main(["-ring.instance-id=n1"]) == 0
+    assert server.main(["--ring.instance-id=n1"]) == 0
     assert served.config is not None
     assert served.flags is not None
     assert served.flags.ring_instance_id == "n1"
@@ -87,7 +87,7 @@ def test_config_check_knows_providers_that_do_not_exist_but_the_server_starts(
 ) -> None:
     """Other issuers may work, and the last release started too."""
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: cloudflair'))
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     assert capsys.readouterr().out == (
         "issuer.le.dns_challenge: DNS provider 'cloudflair' does not exist; did you mean 'cloudflare'? (line 3)\n"
     )
@@ -118,7 +118,7 @@ def test_a_node_that_starts_before_the_network_waits_for_its_address(
     assert (len(waited), served.flags.ring_instance_addr) == (seconds, address)
 
 
-@pytest.mark.parametrize("words", [[], ["-dev"]])
+@pytest.mark.parametrize("words", [[], ["--dev"]])
 def test_the_server_may_open_as_many_files_as_in_our_systemd_unit(
     config: Path, served: Served, monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:
@@ -135,7 +135,7 @@ def test_the_server_may_open_as_many_files_as_in_our_systemd_unit(
 
 
 def test_version_prints_the_block_and_reads_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-version", "-config-path=/nonexistent"]) == 0
+    assert server.main(["--version", "--config-path=/nonexistent"]) == 0
     first, *others = capsys.readouterr().out.splitlines()
     assert re.fullmatch(r"acme-manager-server, version \d+\.\d+\.\d+(\+dev)? \(branch: \S+, revision: \S+\)", first)
     assert [line.partition(":")[0].strip() for line in others] == [
@@ -144,7 +144,7 @@ def test_version_prints_the_block_and_reads_nothing(capsys: pytest.CaptureFixtur
 
 
 def test_config_check_reports_a_valid_file(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-config-check", f"-config-path={config}"]) == 0
+    assert server.main(["--config-check", f"--config-path={config}"]) == 0
     assert capsys.readouterr().out == "config file is valid\n"
 
 
@@ -152,7 +152,7 @@ def test_config_check_warns_of_variables_that_may_be_set_on_another_host(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: cloudflare'))
-    assert server.main(["-config-check"]) == 0
+    assert server.main(["--config-check"]) == 0
     output = capsys.readouterr()
     assert output.out == "config file is valid\n"
     assert output.err.startswith("warning: CLOUDFLARE_DNS_API_TOKEN: is not set in the server's environment")
@@ -165,7 +165,7 @@ def test_config_check_warns_of_storage_that_this_host_can_not_run(
     monkeypatch.setenv("ACME_MANAGER_STORAGE_SECRET", b64encode(bytes(32)).decode())
     monkeypatch.setattr("acme_manager.server.embedded_storage.program.find_spec", lambda _: None)
     monkeypatch.setattr("acme_manager.server.embedded_storage.program._SYSTEM_BINARY", "/nonexistent/bao")
-    assert server.main(["-config-check"]) == 0
+    assert server.main(["--config-check"]) == 0
     output = capsys.readouterr()
     assert output.out == "config file is valid\n"
     assert "warning: storage.embedded: OpenBao is not installed" in output.err
@@ -176,7 +176,7 @@ def test_config_check_refuses_members_of_storage_without_this_node(
 ) -> None:
     config.write_text(re.sub("vault: {.*?}", "embedded: {path: storage, members: [192.0.2.1]}", CONFIG))
     monkeypatch.setenv("ACME_MANAGER_STORAGE_SECRET", b64encode(bytes(32)).decode())
-    assert server.main(["-config-check", "-ring.instance-addr=127.0.0.1"]) == 1
+    assert server.main(["--config-check", "--ring.instance-addr=127.0.0.1"]) == 1
     assert "storage.embedded.members: must include this node's address, 127.0.0.1" in capsys.readouterr().out
 
 
@@ -187,38 +187,38 @@ def test_config_check_starts_the_program_of_a_provider(
     monkeypatch.setattr(plugin_runner, "_PLUGIN_FOLDERS", (config.parent, *plugin_runner._PLUGIN_FOLDERS))
     monkeypatch.setenv("EXEC_PATH", "/usr/bin/true")
     config.write_text(CONFIG.replace('/dir"', '/dir", dns_challenge: exec'))
-    assert server.main(["-config-check"]) == 0
+    assert server.main(["--config-check"]) == 0
     copy.chmod(0o644)
     capsys.readouterr()
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     output = capsys.readouterr().out
     refused = f"plugin 'exec' was not run: {copy} is not executable (chmod +x)"
     assert output == f"issuer.le.dns_challenge: {refused} (line 3)\n"
 
 
 def test_config_check_names_a_file_that_can_t_be_read(capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-config-check", "-config-path=/nowhere/config.yml"]) == 1
+    assert server.main(["--config-check", "--config-path=/nowhere/config.yml"]) == 1
     assert capsys.readouterr().out.startswith("/nowhere/config.yml: can't be read: No such file or directory; set")
 
 
 def test_config_check_refuses_flags_with_which_a_server_does_not_start(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    bound, local = "-ring.memberlist.bind-addr=192.0.2.", "-server.listen-address=127.0.0.1:8989"
+    bound, local = "--ring.memberlist.bind-addr=192.0.2.", "--server.listen-address=127.0.0.1:8989"
     refused = [
-        ["-ring.join-members=https://10.0.0.1"],
-        ["-ring.memberlist.tls-enabled"],
+        ["--ring.join-members=https://10.0.0.1"],
+        ["--ring.memberlist.tls-enabled"],
         [f"{bound}1", f"{bound}2"],
-        [local, f"{bound}1", "-ring.join-members=192.0.2.2"],
-        ["-server.proxy-protocol-from=proxy"],
-        ["-server.tls-alpn-address=443"],
+        [local, f"{bound}1", "--ring.join-members=192.0.2.2"],
+        ["--server.proxy-protocol-from=proxy"],
+        ["--server.tls-alpn-address=443"],
     ]
     for flags in refused:
-        assert server.main(["-config-check", *flags]) == 1
+        assert server.main(["--config-check", *flags]) == 1
         assert capsys.readouterr().out.startswith(f"{flags[0].partition('=')[0]}: ")
-    assert server.main(["-config-check", local]) == 0
+    assert server.main(["--config-check", local]) == 0
     config.write_text(CONFIG.replace("common: {", "common: {ring_members: ['https://10.0.0.1'], "))
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     assert "\ncommon.ring_members: " in capsys.readouterr().out
 
 
@@ -226,7 +226,7 @@ def test_a_vault_without_tls_is_refused_by_config_check_but_a_server_starts_with
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(CONFIG.replace("https://vault", "http://vault.example:8200"))
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     assert capsys.readouterr().out.startswith("storage.vault.url: must be an https URL: ")
     assert server.main([]) == 0
 
@@ -239,24 +239,24 @@ def test_config_check_warns_where_no_administrator_can_log_in(config: Path, caps
         (f"api_keys: [{key}, read_only: true}}],", True),
     ):
         config.write_text(CONFIG.replace("common: {", f"common: {{{keys} "))
-        assert server.main(["-config-check"]) == 0
+        assert server.main(["--config-check"]) == 0
         assert ("nobody can log in as an administrator" in capsys.readouterr().err) is warned
 
 
 def test_config_check_loads_tls_files_and_reports_missing_tls(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert server.main(["-config-check"]) == 0
+    assert server.main(["--config-check"]) == 0
     assert "warning: tls: is missing: anyone on the network path can read tokens" in capsys.readouterr().err
     config.write_text(f"{CONFIG}\ntls: {{cert_file: {config}, key_file: {config}}}\n")
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     assert capsys.readouterr().out.startswith(f"tls.cert_file: '{config}' contains no certificate in PEM, DER")
 
 
 def test_reload_fails_only_for_errors_that_the_server_rejects(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config.write_text(CONFIG.replace("https://vault", "http://vault.example:8200"))
-    assert server.main(["-config-check", "-config-check.lenient"]) == 0
+    assert server.main(["--config-check", "--config-check.lenient"]) == 0
     assert "warning: storage.vault.url: must be an https URL: " in capsys.readouterr().err
     config.write_text(CONFIG.replace('dir"', 'dir", ca_bundle: /nowhere/ca.pem'))
-    assert server.main(["-config-check", "-config-check.lenient"]) == 1
+    assert server.main(["--config-check", "--config-check.lenient"]) == 1
     assert "issuer.le.ca_bundle" in capsys.readouterr().out
 
 
@@ -267,15 +267,15 @@ def test_a_reload_does_not_fail_for_credentials_that_systemd_shows_only_the_serv
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(hidden))
     for more, code in ((f"ca_bundle: {hidden}/ca.pem", 0), (f"ca_bundle: {hidden}/ca.pem, ca_bundel: x", 1)):
         config.write_text(CONFIG.replace('dir"', f'dir", {more}'))
-        assert server.main(["-config-check", "-config-check.lenient"]) == code
+        assert server.main(["--config-check", "--config-check.lenient"]) == code
     hidden.mkdir()
     config.write_text(CONFIG.replace('dir"', f'dir", ca_bundle: {hidden}/ca.pem'))
-    assert server.main(["-config-check", "-config-check.lenient"]) == 1
+    assert server.main(["--config-check", "--config-check.lenient"]) == 1
 
 
 def test_config_check_prints_one_error_per_line(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config.write_text(CONFIG.replace("https://ca", "http://ca").replace("role_id", "rol_id"))
-    assert server.main(["-config-check"]) == 1
+    assert server.main(["--config-check"]) == 1
     assert capsys.readouterr().out.splitlines() == [
         "issuer.le.ca_dir_url: must be an https URL; plain http is only allowed for loopback addresses (line 3)",
         "storage.vault.role_id: is missing: the role ID of the AppRole (line 4)",
@@ -287,7 +287,7 @@ def test_start_with_an_invalid_config_logs_every_error_and_exits_with_1(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config.write_text(CONFIG.replace("https://ca", "http://ca").replace("role_id", "rol_id"))
-    assert server.main(["-log.format=json"]) == 1
+    assert server.main(["--log.format=json"]) == 1
     assert [line["where"] for line in lines(capsys)] == [
         "issuer.le.ca_dir_url",
         "storage.vault.role_id",
@@ -300,7 +300,7 @@ def test_a_wrong_env_file_is_an_error_that_names_the_line_and_nothing_of_it_is_s
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (config.parent / ".env").write_text("FIRST=1\nhidden value\n")
-    assert server.main(["-log.format=json"]) == 0
+    assert server.main(["--log.format=json"]) == 0
     (line,) = lines(capsys)
     assert (line["level"], line["path"]) == ("error", ".env")
     assert line["err"].startswith("line 2: expected KEY=VALUE")
@@ -311,7 +311,7 @@ def test_a_wrong_env_file_is_an_error_that_names_the_line_and_nothing_of_it_is_s
 def test_missing_env_file_is_ignored(config: Path, served: Served, capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main([]) == 0
     assert capsys.readouterr().out == ""
-    assert server.main(["-log.level=debug", "-log.format=json"]) == 0
+    assert server.main(["--log.level=debug", "--log.format=json"]) == 0
     (line,) = lines(capsys)
     assert line["level"] == "debug"
 
@@ -325,7 +325,7 @@ def test_an_accepted_plugin_without_checksum_is_warned_of(
     config.write_text(CONFIG.replace("common: {", f"common: {{plugins: [{{name: p, path: {plugin}}}], "))
     assert server.main([]) == 1
     capsys.readouterr()
-    assert server.main(["-allow-unverified-plugins", "-log.format=json"]) == 0
+    assert server.main(["--allow-unverified-plugins", "--log.format=json"]) == 0
     (line,) = lines(capsys)
     assert (line["level"], line["plugin"]) == ("warn", "p")
 
@@ -334,7 +334,7 @@ def test_expected_error_is_logged_without_a_traceback(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served.error = StorageUnavailable("https://vault does not answer")
-    assert server.main(["-log.format=json"]) == 1
+    assert server.main(["--log.format=json"]) == 1
     (line,) = lines(capsys)
     assert (line["level"], line["err"]) == ("error", "https://vault does not answer")
     assert "exception" not in line
@@ -344,7 +344,7 @@ def test_unexpected_error_is_logged_with_a_traceback(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     served.error = ExceptionGroup("inner", [ZeroDivisionError("by zero"), OSError("disk")])
-    assert server.main(["-log.format=json"]) == 1
+    assert server.main(["--log.format=json"]) == 1
     (line,) = lines(capsys)
     assert line["err"] == "ZeroDivisionError: by zero; OSError: disk"
     assert "Traceback" in line["exception"]
@@ -353,10 +353,10 @@ def test_unexpected_error_is_logged_with_a_traceback(
 def test_config_rejected_by_a_component_is_reported_as_a_config_error(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    served.error = ConfigInvalid("command line", [ValidationError("-server.listen-address", "is taken")])
-    assert server.main(["-log.format=json"]) == 1
+    served.error = ConfigInvalid("command line", [ValidationError("--server.listen-address", "is taken")])
+    assert server.main(["--log.format=json"]) == 1
     (line,) = lines(capsys)
-    assert (line["source"], line["where"], line["err"]) == ("command line", "-server.listen-address", "is taken")
+    assert (line["source"], line["where"], line["err"]) == ("command line", "--server.listen-address", "is taken")
 
 
 @pytest.mark.parametrize(
@@ -388,7 +388,7 @@ def test_development_mode_needs_no_configuration(tmp_path: Path, monkeypatch: py
 
     monkeypatch.setattr(dev_run, "run_dev_server", serve_dev)
     monkeypatch.chdir(tmp_path)
-    assert server.main(["-dev", "-dev.data=/somewhere"]) == 0
+    assert server.main(["--dev", "--dev.data=/somewhere"]) == 0
     assert started[0].dev_data == "/somewhere"
 
 
@@ -396,9 +396,9 @@ def test_an_account_is_rolled_over_only_at_an_issuer_that_is_configured(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cleanup, "open_storage", lambda *_: nullcontext(MemoryStorage(FixedClock())))
-    assert server.main(["-account.rollover=other", "-log.format=json"]) == 1
+    assert server.main(["--account.rollover=other", "--log.format=json"]) == 1
     (line,) = lines(capsys)
-    assert (line["where"], line["err"]) == ("-account.rollover", "must be an ACME issuer, not 'other'")
+    assert (line["where"], line["err"]) == ("--account.rollover", "must be an ACME issuer, not 'other'")
 
 
 def test_an_account_is_rolled_over_instead_of_serving(
@@ -410,7 +410,7 @@ def test_an_account_is_rolled_over_instead_of_serving(
         rolled.append(name)
 
     monkeypatch.setattr(cleanup, "roll_over", roll_over)
-    assert server.main(["-account.rollover", "le"]) == 0
+    assert server.main(["--account.rollover", "le"]) == 0
     assert rolled == ["le"]
     assert served.config is None
 
@@ -424,7 +424,7 @@ def test_cleanup_preview_is_shown_instead_of_serving(
         previews.append(config.vault.certificate_prefix)
 
     monkeypatch.setattr(cleanup, "show_cleanup", show_cleanup)
-    assert server.main(["-cleanup.dry-run"]) == 0
+    assert server.main(["--cleanup.dry-run"]) == 0
     assert previews == ["c"]
     assert served.config is None
 
@@ -439,15 +439,15 @@ def test_a_command_gets_its_file_and_the_usual_flags(
         called.append((config.vault.certificate_prefix, str(file)))
 
     monkeypatch.setattr(f"acme_manager.server.cli.data.{command}.{function}", stand_in)
-    assert server.main([command, "b.age", "-config-path", str(config)]) == 0
-    assert server.main(["-config-path", str(config), command, "-dry-run", "b.age"]) == 0
+    assert server.main([command, "b.age", "--config-path", str(config)]) == 0
+    assert server.main(["--config-path", str(config), command, "--dry-run", "b.age"]) == 0
     assert called == [("c", "b.age")] * 2
     assert served.config is None
 
 
 @pytest.mark.parametrize("target", ["missing/", "missing/.", "config.yml/"])
 def test_backup_refuses_a_missing_directory(target, config, capfd):
-    assert server.main(["backup", f"{config.parent}/{target}", "-config-path", str(config)]) == 1
+    assert server.main(["backup", f"{config.parent}/{target}", "--config-path", str(config)]) == 1
     assert "there is no directory" in capfd.readouterr().err
 
 
@@ -472,11 +472,11 @@ def test_a_missing_or_wrong_key_is_named_before_storage_is_asked(
     command: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for flag, message in {
-        ("backup", ""): "-backup.recipient",
-        ("backup", "-backup.recipient=AGE-SECRET-KEY-1"): "must be a public key",
-        ("restore", ""): "-backup.identity-file",
-        ("restore", "-backup.identity-file=nowhere"): "No such file",
-        ("restore", "-backup.passphrase-file=nowhere"): "-backup.passphrase-file",
+        ("backup", ""): "--backup.recipient",
+        ("backup", "--backup.recipient=AGE-SECRET-KEY-1"): "must be a public key",
+        ("restore", ""): "--backup.identity-file",
+        ("restore", "--backup.identity-file=nowhere"): "No such file",
+        ("restore", "--backup.passphrase-file=nowhere"): "--backup.passphrase-file",
     }.items():
         if flag[0] == command:
             assert server.main([command, "b.age", *filter(None, flag[1:])]) == 1
@@ -487,14 +487,14 @@ def test_a_missing_or_wrong_key_is_named_before_storage_is_asked(
 
 def test_extra_argument_exits_with_2() -> None:
     with pytest.raises(SystemExit) as ended:
-        server.main(["-cleanup", "true"])
+        server.main(["--cleanup", "true"])
     assert ended.value.code == 2
 
 
 @pytest.mark.exhaustive
 def test_package_runs_as_a_module(config: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "acme_manager", "-config-check", f"-config-path={config}"],
+        [sys.executable, "-m", "acme_manager", "--config-check", f"--config-path={config}"],
         capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (0, "config file is valid\n")
@@ -507,7 +507,7 @@ def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Pa
     # Opening the FIFO returns when the program has opened it for reading.
     with (
         subprocess.Popen(
-            [sys.executable, "-m", "acme_manager", f"-config-path={fifo}"],
+            [sys.executable, "-m", "acme_manager", f"--config-path={fifo}"],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         ) as process,

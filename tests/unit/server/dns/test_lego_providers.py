@@ -92,7 +92,7 @@ def test_a_env_file_of_the_go_original_gives_a_provider_its_own_variables(
     ("name", "variable", "hint"),
     [
         ("ovh", "OVH_APPLICATION_KEYS", "did you mean OVH_APPLICATION_KEY?"),
-        ("cloudflare", "CF_ZONES", "-dns.show cloudflare' lists the valid variables"),
+        ("cloudflare", "CF_ZONES", "--dns.show cloudflare' lists the valid variables"),
         ("desec", "DESEC_TOKN_FILE", "did you mean DESEC_TOKEN?"),
     ],
 )

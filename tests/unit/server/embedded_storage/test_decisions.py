@@ -170,7 +170,7 @@ def test_members_with_another_storage_are_named_with_the_remedy() -> None:
 def test_missing_leader_message_names_members_time_and_command() -> None:
     message = describe_missing_leader(A, "one", 0, {B: UNREACHABLE, C: UNREACHABLE}, "14:03 UTC")
     assert f"since 14:03 UTC without {B} and {C} of" in message
-    assert "-ring.force-new-cluster" in message
+    assert "--ring.force-new-cluster" in message
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_missing_leader_message_names_members_time_and_command() -> None:
             DATA,
             "Check /ready on each node for a full disk. If most nodes have new IP addresses: stop all nodes, start one",
         ),
-        (DATA, "start one of them once with -ring.force-new-cluster"),
+        (DATA, "start one of them once with --ring.force-new-cluster"),
     ],
 )
 def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, message: str) -> None:

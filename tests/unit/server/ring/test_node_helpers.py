@@ -207,7 +207,7 @@ def test_node_name_is_stable_and_has_three_sources() -> None:
 
 
 def test_a_wrong_seed_is_refused_at_the_start() -> None:
-    with pytest.raises(ConfigInvalid, match=r"-ring.join-members"):
+    with pytest.raises(ConfigInvalid, match=r"--ring.join-members"):
         RingSettings.from_flags(flags(ring_join_members="a:b:c"), api_url="", keyring=Keyring())
 
 

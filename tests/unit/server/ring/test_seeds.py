@@ -74,13 +74,13 @@ def test_only_named_interfaces_are_considered(host: None, names: str, expected_h
 
 
 def test_missing_interface_error_lists_available_interfaces(host: None) -> None:
-    with pytest.raises(ConfigInvalid, match=r"-ring.instance-interface-names: .*'eth7'.*eth0, eth1"):
+    with pytest.raises(ConfigInvalid, match=r"--ring.instance-interface-names: .*'eth7'.*eth0, eth1"):
         detect_local_address(["eth7"])
 
 
 def test_interfaces_without_an_address_are_an_error_with_a_remedy(host: None) -> None:
     with pytest.raises(
-        ConfigInvalid, match=r"-ring.instance-addr: there is no usable address on interface bare; set one"
+        ConfigInvalid, match=r"--ring.instance-addr: there is no usable address on interface bare; set one"
     ):
         detect_local_address(["bare"])
 
@@ -125,10 +125,10 @@ def test_bound_port_is_advertised() -> None:
 @pytest.mark.parametrize(
     ("given", "memberlist", "flag"),
     [
-        ({"ring_instance_addr": "node1"}, {}, "-ring.instance-addr"),
-        ({}, {"advertise-addr": "node1"}, "-ring.memberlist.advertise-addr"),
-        ({}, {"bind-addr": ("eth0",)}, "-ring.memberlist.bind-addr"),
-        ({}, {"bind-addr": ("10.0.0.1", "10.0.0.2")}, "-ring.memberlist.bind-addr"),
+        ({"ring_instance_addr": "node1"}, {}, "--ring.instance-addr"),
+        ({}, {"advertise-addr": "node1"}, "--ring.memberlist.advertise-addr"),
+        ({}, {"bind-addr": ("eth0",)}, "--ring.memberlist.bind-addr"),
+        ({}, {"bind-addr": ("10.0.0.1", "10.0.0.2")}, "--ring.memberlist.bind-addr"),
     ],
 )
 def test_invalid_address_error_names_the_flag(
@@ -174,8 +174,8 @@ def test_both_seed_flags_are_parsed_and_all_errors_reported() -> None:
     with pytest.raises(ConfigInvalid) as caught:
         parse_seeds_from_flags(flags({"join": ("b:0",)}, ring_join_members="a:0"))
     assert [validation_error.where for validation_error in caught.value.validation_errors] == [
-        "-ring.join-members",
-        "-ring.memberlist.join",
+        "--ring.join-members",
+        "--ring.memberlist.join",
     ]
 
 

@@ -24,7 +24,7 @@ _MAX_PORT = 65535
 
 
 def read_extra_variables(dialogue: TargetDialogue) -> Mapping[str, str]:
-    """Return the variables in the file that `-variables` names. Raises ConfigInvalid."""
+    """Return the variables in the file that `--variables` names. Raises ConfigInvalid."""
     file = dialogue.ask(VARIABLES, _parse_local_file)
     if not file:
         return {}

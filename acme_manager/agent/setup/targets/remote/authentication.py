@@ -71,7 +71,7 @@ def confirm_device_certificate(dialogue: TargetDialogue, host: str, port: int, k
 def _confirm_fingerprint(
     dialogue: TargetDialogue, description: str, fingerprint: str, advice: str, *, is_expected: bool
 ) -> None:
-    """Raise Conflict unless the flag or the user confirms this fingerprint. `-yes` confirms no fingerprint."""
+    """Raise Conflict unless the flag or the user confirms this fingerprint. `--yes` confirms no fingerprint."""
     if is_expected:
         return
     flag = f"--{FINGERPRINT.flag}"

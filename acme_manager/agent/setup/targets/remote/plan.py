@@ -93,7 +93,7 @@ class DestinationPlan:
     async def _deploy(self, destination: Destination) -> TargetResult:
         runner = self.host.create_agent_runner()
         config = runner.load_config().config
-        if self.identity not in config.certificates_by_identity:  # -client.pull-only needs no entry
+        if self.identity not in config.certificates_by_identity:  # --client.pull-only needs no entry
             config = attrs.evolve(config, certificates=(*config.certificates, InstallEntry(install=self.identity)))
         state_file = await open_state_file(config.common)
         async with runner.open_server_client(config.common) as server_client:
@@ -164,7 +164,7 @@ def _find_previous_identity(request: TargetRequest, config: AgentConfig, name: s
     if identities and not request.replaces_certificate:
         raise Conflict(
             f"the destination '{name}' already delivers {identities[0]}, so the certificates would overwrite each "
-            "other. To switch the destination to this certificate, add -replace. Or choose another place and -name"
+            "other. To switch the destination to this certificate, add --replace. Or choose another place and --name"
         )
     return identities[0] if identities else identity
 
@@ -181,7 +181,7 @@ def _authenticate_system(
 ) -> DestinationDraft:
     """Return the draft with the confirmed key of the server that gets the login.
 
-    Trust that the user has configured, with -variables or in a manually written destination, stays as it is.
+    Trust that the user has configured, with --variables or in a manually written destination, stays as it is.
     """
     dialogue = request.dialogue
     places = request.host.places
@@ -253,7 +253,7 @@ def _describe_result(status: DestinationStatus) -> TargetResult:
         proof = f"served at {destination.check}" if destination.check else "read back"
         lines = [f"{destination.name}: delivered, and {proof}."]
         if not destination.check:
-            lines.append("No service was verified, because -check has no address.")
+            lines.append("No service was verified, because --check has no address.")
         return TargetResult(lines=lines, is_complete=True)
     lines = [f"{destination.name}: {status.status_text}", "The destination is saved, and gets each renewal."]
     return TargetResult(lines=lines, is_complete=status.is_pending)

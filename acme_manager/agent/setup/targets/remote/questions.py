@@ -82,7 +82,7 @@ def _find_named_destination(request: TargetRequest, config: AgentConfig) -> Dest
     existing = config.destinations.get(name)
     if existing and derive_remote_target(existing).id != request.target.id:
         raise Conflict(
-            f"the destination '{name}' has another target than {request.target.id}: choose another -name, or first "
+            f"the destination '{name}' has another target than {request.target.id}: choose another --name, or first "
             f"run `acme-manager-client service remove {name}`"
         )
     return existing

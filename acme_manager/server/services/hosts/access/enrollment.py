@@ -161,7 +161,7 @@ class HostEnrollment:
         """Return the certificate that a code is for. Raises Conflict if the code was used, AccessDenied, NotFound."""
         if invitation.is_for_migration:
             raise Conflict(
-                "this install command has no certificate, and needs `acme-manager-client setup -migrate`: run the "
+                "this install command has no certificate, and needs `acme-manager-client setup --migrate`: run the "
                 "complete install command, which upgrades an older agent"
             )
         try:

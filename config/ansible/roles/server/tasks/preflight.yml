@@ -37,7 +37,7 @@
     that:
       - server_config.tls.client_ca_file is undefined
       - server_flags | select('search', 'server.listen-address|server.tls-client-ca-file') | length == 0
-    fail_msg: The role supports neither mutual TLS nor -server.listen-address. To change the port, set acme_manager_port.
+    fail_msg: The role supports neither mutual TLS nor --server.listen-address. To change the port, set acme_manager_port.
     quiet: true
 
 - name: Read the node's addresses

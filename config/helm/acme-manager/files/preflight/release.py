@@ -111,7 +111,7 @@ class Release:
         return {
             "clusterDomain": str(dig(embedded, "kubernetes", "service")).partition(".svc.")[2],
             "config.storage.embedded.port": dig(embedded, "port") or 8200,
-            "-ring.instance-id in extraArgs": self.get_flag("ring.instance-id"),
-            "-ring.instance-addr in extraArgs": self.get_flag("ring.instance-addr"),
-            "-ring.instance-port in extraArgs": self.get_flag("ring.instance-port") or "7946",
+            "--ring.instance-id in extraArgs": self.get_flag("ring.instance-id"),
+            "--ring.instance-addr in extraArgs": self.get_flag("ring.instance-addr"),
+            "--ring.instance-port in extraArgs": self.get_flag("ring.instance-port") or "7946",
         }

@@ -200,7 +200,7 @@ def _check_members(installed: Release, new: Release) -> Iterator[str]:
         ).items():
             yield f"{setting} is part of the members' addresses: keep '{value}'. {_OVERRIDE_ADVICE}"
     if new.get_flag("ring.force-new-cluster") == "true":
-        yield "-ring.force-new-cluster would split the running cluster: remove the flag from extraArgs"
+        yield "--ring.force-new-cluster would split the running cluster: remove the flag from extraArgs"
 
 
 def _select_changed(old: Object, new: Object) -> Object:

@@ -28,11 +28,11 @@ async def open_site() -> AsyncIterator[Site]:
 async def test_target_is_only_a_flag_of_the_command() -> None:
     async with open_site() as site:
         assert "| sudo sh\n" in await site.run(ADD)
-        assert "sh -s -- -target=java -yes\n" in await site.run(f"{ADD} --target java --unattended")
+        assert "sh -s -- --target=java --yes\n" in await site.run(f"{ADD} --target java --unattended")
         output = await site.run(f"{ADD} --target synology --json")
         enrollment, _ = json.JSONDecoder().raw_decode(output)
-        assert enrollment["install_command"].endswith("| sudo sh -s -- -target=synology")
-        assert "-password-file=FILE" in output
+        assert enrollment["install_command"].endswith("| sudo sh -s -- --target=synology")
+        assert "--password-file=FILE" in output
         code = enrollment["enrollment_token"]
         script = await site.api.client.get(f"/install/{code}")
         admission = await site.api.client.post("/api/v1/invitation/host", json={"code": code, "host": "web-1"})
@@ -59,7 +59,7 @@ async def test_advice_for_a_target_that_needs_rsa_works() -> None:
     async with open_site() as site:
         refusal = await site.run(f"{ADD} --target zyxel-gs1900", expect=1)
         await site.run(refusal.split("`")[1].removeprefix("acme-manager ") + " --yes")
-        assert "-target=zyxel-gs1900" in await site.run(f"{ADD} --target zyxel-gs1900")
+        assert "--target=zyxel-gs1900" in await site.run(f"{ADD} --target zyxel-gs1900")
 
 
 async def test_terminal_asks_until_one_target_matches(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,5 +68,5 @@ async def test_terminal_asks_until_one_target_matches(monkeypatch: pytest.Monkey
     monkeypatch.setattr("acme_manager.admin_cli.commands.host.is_terminal", lambda _stream: True)
     monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
     async with open_site() as site:
-        assert "-target=container\n" in await site.run(ADD)
-        assert "sh -s -- -yes\n" in await site.run(f"{ADD} --unattended")
+        assert "--target=container\n" in await site.run(ADD)
+        assert "sh -s -- --yes\n" in await site.run(f"{ADD} --unattended")

@@ -41,7 +41,7 @@ async def test_a_server_without_packages_says_how_to_get_them(tmp_path: Path, mo
         assert not api.services.agent_packages.find_newest_files()
         response = await api.client.get("/install/packages/Packages")
         assert response.status_code == 404
-        assert "-server.agent-packages" in (await response.get_json())["detail"]
+        assert "--server.agent-packages" in (await response.get_json())["detail"]
         (tmp_path / "dist/agent").mkdir(parents=True)
         (tmp_path / "dist/agent" / DEB).touch()
         assert api.services.agent_packages.find_newest_files() == {("deb", "amd64"): DEB}

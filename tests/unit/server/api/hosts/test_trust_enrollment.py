@@ -63,7 +63,7 @@ async def test_page_says_whom_the_service_admits():
         admin = await administrator(api)
         form = (await admin.get("host-add?target=openvpn")).form("host-add")
         text = (await admin.submit(form)).id("install-command").text
-        for expected in ("-target=openvpn", "will admit every", "does not end an open session"):
+        for expected in ("--target=openvpn", "will admit every", "does not end an open session"):
             assert expected in text
 
 
@@ -71,7 +71,7 @@ async def test_cli_prints_the_command_or_the_correct_usage():
     async with open_private_ca() as api, serving(api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": ADMIN["X-API-Key"]}
         for arguments, expected in (
-            ("--target openvpn --issuer test", "-target=openvpn"),
+            ("--target openvpn --issuer test", "--target=openvpn"),
             ("--target openvpn --issuer test", "--owner"),
             ("--target openvpn", "Add --issuer"),
             ("www --target openvpn", "and no certificate"),

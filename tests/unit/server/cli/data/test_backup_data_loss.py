@@ -1,4 +1,4 @@
-"""`backup` overwrites no unrelated file, and `restore -backup.replace` erases nothing without a copy."""
+"""`backup` overwrites no unrelated file, and `restore --backup.replace` erases nothing without a copy."""
 
 from __future__ import annotations
 

@@ -111,7 +111,7 @@ async def test_advice_lets_the_backups_of_previous_clusters_expire(commands, cap
         commands.now += timedelta(days=1)
         capsys.readouterr()
         await commands.back_up(storage, backup_keep=3)
-    previous_clusters = tuple(re.findall(r"-backup.previous-cluster=(\w+)", capsys.readouterr().out))
+    previous_clusters = tuple(re.findall(r"--backup.previous-cluster=(\w+)", capsys.readouterr().out))
     for foreign_count in (1, 0):
         commands.now += timedelta(days=1)
         await commands.back_up(current, backup_keep=3, backup_previous_cluster=previous_clusters)

@@ -294,7 +294,7 @@ async def test_restore_with_a_retired_secret_is_undone_with_the_current_secret(r
         await recovery.restore(backup_secret_file="", backup_replace=True)
     await recovery.restore(backup_replace=True)
     await recovery.assert_restored()
-    assert "without -backup.secret-file" in capsys.readouterr().out
+    assert "without --backup.secret-file" in capsys.readouterr().out
 
     (recovery.file,) = (recovery.new / "storage").iterdir()
     await recovery.restore(backup_secret_file="", backup_replace=True)
@@ -313,5 +313,5 @@ async def test_existing_configuration_stays_and_another_identity_is_reported(rec
 def test_backup_key_prints_only_the_key(tmp_path: Path, capfd, monkeypatch):
     monkeypatch.setattr(prompts.logs, "configure_logging", lambda *_: None)
     (tmp_path / "secret").write_text(SECRET_TEXT)
-    assert backup_keys.main([f"-backup.secret-file={tmp_path / 'secret'}"]) == 0
+    assert backup_keys.main([f"--backup.secret-file={tmp_path / 'secret'}"]) == 0
     assert capfd.readouterr().out.encode() == KEY_FILE

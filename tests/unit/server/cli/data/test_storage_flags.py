@@ -18,7 +18,7 @@ def build_words(name, *flags):
 @pytest.mark.parametrize("name", DESTRUCTIVE_COMMANDS)
 def test_destructive_command_has_a_dry_run(name):
     assert "dry-run" in COMMANDS[name].shown_flags
-    for words in (build_words(name, "-dry-run"), build_words(name, "--dry-run"), ["--dry-run", *build_words(name)]):
+    for words in (build_words(name, "--dry-run"), build_words(name, "--dry-run"), ["--dry-run", *build_words(name)]):
         reject_flags_without_effect(parse_command_line(SERVER, words))
 
 
@@ -37,10 +37,16 @@ def test_flags_of_other_commands_and_modes_are_refused(name, capsys):
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_settings_of_the_server_are_accepted(name):
-    flags = ("-log.level=debug", "-ring.instance-id=a", "-server.listen-address=:1", "-cleanup", "-config-path=c.yml")
+    flags = (
+        "--log.level=debug",
+        "--ring.instance-id=a",
+        "--server.listen-address=:1",
+        "--cleanup",
+        "--config-path=c.yml",
+    )
     reject_flags_without_effect(parse_command_line(SERVER, build_words(name, *flags)))
 
 
 def test_the_server_itself_has_no_dry_run():
     with pytest.raises(SystemExit, match="2"):
-        server.main(["-dry-run"])
+        server.main(["--dry-run"])

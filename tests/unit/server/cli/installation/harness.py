@@ -7,7 +7,7 @@ import yaml
 
 from acme_manager.common.installation.files import ServerInstallationPaths
 
-NEW = ("-contact=me@example.com", "-ca=zerossl", "-eab-kid=1", "-storage=https://vault.example", "-check=false")
+NEW = ("--contact=me@example.com", "--ca=zerossl", "--eab-kid=1", "--storage=https://vault.example", "--check=false")
 
 
 @pytest.fixture(name="places")
@@ -22,7 +22,7 @@ def fixture_places(tmp_path, monkeypatch):
 @pytest.fixture(name="run")
 def fixture_run(places, capsys):
     def run(command, *words, exit_code=0):
-        actual_exit_code = command.main([*words, f"-config-path={places.config}"])
+        actual_exit_code = command.main([*words, f"--config-path={places.config}"])
         output = "".join(capsys.readouterr())
         assert actual_exit_code == exit_code, output
         return output

@@ -49,31 +49,31 @@ def share(systemctl_calls, monkeypatch):
 
 
 def run(config, *flags):
-    return backup_schedule.main([f"-config-path={config}", *flags])
+    return backup_schedule.main([f"--config-path={config}", *flags])
 
 
 def test_folder_is_added_once_and_removed_with_its_permission(config, systemctl_calls, tmp_path, monkeypatch):
     monkeypatch.setattr(backup_folders, "require_mounted", lambda *_folders: None)
     folder = tmp_path / "acme-manager-backups"
     recipient = str(pyrage.x25519.Identity.generate().to_public())
-    assert run(config, f"-folder={tmp_path}", "-dry-run") == 0
+    assert run(config, f"--folder={tmp_path}", "--dry-run") == 0
     assert list(tmp_path.iterdir()) == [config]
     assert load_config(config, {}).backup == BackupConfig()
 
-    assert run(config, f"-folder={tmp_path}", f"-recipient={recipient}") == 0
-    assert run(config, f"-folder={folder}/") == 0
+    assert run(config, f"--folder={tmp_path}", f"--recipient={recipient}") == 0
+    assert run(config, f"--folder={folder}/") == 0
     assert load_config(config, {}).backup == BackupConfig(daily=True, folders=(folder,), recipients=(recipient,))
     assert 'ReadWritePaths="-/' in backup_folders.DROP_IN_FILE.read_text()
     assert systemctl_calls == ["daemon-reload", "try-restart", "try-reload-or-restart"]
 
-    assert run(config, f"-remove-folder={tmp_path}") == 0
+    assert run(config, f"--remove-folder={tmp_path}") == 0
     assert load_config(config, {}).backup.folders == ()
     assert folder.is_dir()
     assert not backup_folders.DROP_IN_FILE.exists()
 
 
 @pytest.mark.parametrize(
-    "flag", ["-folder={}", "-folder={}/missing", "-folder=", "-remove-folder={}", "-recipient=AGE-SECRET-KEY-1X"]
+    "flag", ["--folder={}", "--folder={}/missing", "--folder=", "--remove-folder={}", "--recipient=AGE-SECRET-KEY-1X"]
 )
 def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
     text = config.read_text()
@@ -84,7 +84,7 @@ def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
 
 
 def test_folder_belongs_to_the_service_user_before_the_first_start(config, share):
-    assert run(config, f"-folder={share}") == 0
+    assert run(config, f"--folder={share}") == 0
     assert (share / "acme-manager-backups").owner() == "nobody"
 
 
@@ -93,13 +93,13 @@ def test_writable_folder_of_another_node_keeps_its_owner(config, share):
     folder.mkdir()
     folder.chmod(0o770)
     os.chown(folder, 4711, pwd.getpwnam("nobody").pw_gid)
-    assert run(config, f"-folder={share}") == 0
+    assert run(config, f"--folder={share}") == 0
     assert folder.stat().st_uid == 4711
 
 
 def test_folder_that_the_service_user_cannot_reach_is_refused(config, share, capsys):
     share.chmod(0o700)
-    assert run(config, f"-folder={share}") == 1
+    assert run(config, f"--folder={share}") == 1
     assert "nobody has no access" in capsys.readouterr().err
     assert load_config(config, {}).backup == BackupConfig()
 

@@ -1,4 +1,4 @@
-"""`init -heartbeat` sets the heartbeat URL, and never shows the URL."""
+"""`init --heartbeat` sets the heartbeat URL, and never shows the URL."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ URL = "https://monitor.test/secret-token/"
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("flags", [(), ("-secret-files",)])
+@pytest.mark.parametrize("flags", [(), ("--secret-files",)])
 def test_url_is_set_replaced_and_removed(flags, run, places, monkeypatch):
     for answer, words, exit_code, expected in (
         (URL, (*NEW, *flags), 0, URL),
         ("monitor.test/secret-token", (), 1, URL),
-        (f"{URL}new", ("-dry-run",), 0, URL),
+        (f"{URL}new", ("--dry-run",), 0, URL),
         (f"{URL}?status=up&ping=", (), 0, f"{URL}?status=up&ping="),
         ("none", (), 0, ""),
     ):
         monkeypatch.setenv("HEARTBEAT_URL", answer)
-        assert "secret-token" not in run(init, *words, "-heartbeat", "-check=false", exit_code=exit_code)
+        assert "secret-token" not in run(init, *words, "--heartbeat", "--check=false", exit_code=exit_code)
         assert load_installed_config(places).common.heartbeat_url == expected
 
 

@@ -22,7 +22,7 @@ storage: {vault: {url: "http://127.0.0.1:1", role_id: r, secret_id: s, secret_en
 """
 
 
-@pytest.mark.parametrize("before", ["", "-cleanup -ring.instance-id=two"])
+@pytest.mark.parametrize("before", ["", "--cleanup --ring.instance-id=two"])
 def test_a_service_starts_with_the_name_that_its_node_was_given(
     before: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -31,7 +31,7 @@ def test_a_service_starts_with_the_name_that_its_node_was_given(
     places = ServerInstallationPaths(tmp_path / "config.yml", tmp_path / ".env", tmp_path / "state", defaults)
     generated_files = [str(DROP_IN_FILE)]  # need no copy, so they must not prevent the start
     bundle = NodeConfigBundle(
-        folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["-cleanup"], elsewhere=generated_files
+        folder=str(tmp_path), config=CONFIG, env=b"", others={}, flags=["--cleanup"], elsewhere=generated_files
     )
     monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
     monkeypatch.setattr(join.JoinFlags, "installation_paths", places)
@@ -42,5 +42,5 @@ def test_a_service_starts_with_the_name_that_its_node_was_given(
         join.UnauthenticatedNodeClient, "redeem_invitation", lambda *_: code.encrypt(msgspec.json.encode(bundle))
     )
     monkeypatch.setattr("sys.stdin", io.StringIO(code.text))
-    assert join.main(["127.0.0.1", "-ring.instance-id=two"]) == 0
-    assert (started, dotenv.read_dotenv(defaults)) == ([places], {"FLAGS": "-cleanup -ring.instance-id=two"})
+    assert join.main(["127.0.0.1", "--ring.instance-id=two"]) == 0
+    assert (started, dotenv.read_dotenv(defaults)) == ([places], {"FLAGS": "--cleanup --ring.instance-id=two"})

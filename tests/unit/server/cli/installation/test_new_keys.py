@@ -29,7 +29,7 @@ def test_hash_is_replaced_in_place(text: str) -> None:
 
 
 def test_hash_not_found_verbatim_must_be_removed_manually() -> None:
-    with pytest.raises(InvalidRequest, match="remove the key, then create one with -new"):
+    with pytest.raises(InvalidRequest, match="remove the key, then create one with --new"):
         replace_key_hash_in_config("common: {}\n", OLD, NEW)
 
 

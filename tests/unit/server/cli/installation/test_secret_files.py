@@ -33,18 +33,18 @@ def hash_of_printed_key(output):
 
 @pytest.mark.exhaustive
 def test_commands_keep_secrets_out_of_a_configuration_with_secret_files(run, places, monkeypatch):
-    output = run(init, *NEW, "-secret-files")
+    output = run(init, *NEW, "--secret-files")
     assert load_installed_config(places).common.api_keys[0].hash == hash_of_printed_key(output)
     assert {file.stat().st_mode & 0o777 for file in Path().glob("*.secret")} == {0o600}
     text = places.config.read_text()
 
     monkeypatch.setenv("EAB_HMAC", "bmV3")
-    run(init, "-eab-kid=1", "-check=false")
-    rotated = hash_of_printed_key(run(api_key, "-offline"))
+    run(init, "--eab-kid=1", "--check=false")
+    rotated = hash_of_printed_key(run(api_key, "--offline"))
     assert places.config.read_text() == text
 
-    run(init, "-ca=google", "-eab-kid=2", "-check=false")
-    added = hash_of_printed_key(run(api_key, "Ben", "-new", "-offline"))
+    run(init, "--ca=google", "--eab-kid=2", "--check=false")
+    added = hash_of_printed_key(run(api_key, "Ben", "--new", "--offline"))
     config = load_installed_config(places)
     assert [issuer.hmac for issuer in config.issuers.values()] == ["bmV3", "bmV3"]
     assert [key.hash for key in config.common.api_keys] == [rotated, added]
@@ -58,13 +58,13 @@ def test_moving_all_secrets_keeps_the_meaning_and_existing_files(run, places):
     places.config.write_text("# a comment\n" + yaml.safe_dump(content))
     Path("tls.secret").write_text("of another installation")
     before = load_installed_config(places)
-    run(init, "-secret-files", "-check=false")
+    run(init, "--secret-files", "--check=false")
     assert load_installed_config(places) == before
     assert not has_secrets(read_content(places))
     assert list_inline_secrets(places) == [("common", "notifications", 1, "to")]
     assert places.config.read_text().startswith("# a comment\n")
     assert Path("tls.secret").read_text() == "of another installation"
-    assert "Nothing had to be changed" in run(init, "-secret-files", "-check=false")
+    assert "Nothing had to be changed" in run(init, "--secret-files", "--check=false")
 
 
 def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch, capsys):
@@ -74,8 +74,8 @@ def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch, 
     monkeypatch.setenv("LE_HMAC", "aG1hYw")
     monkeypatch.setenv("KEY_HASH", "A" * 64)
     places.config.write_text(yaml.safe_dump(content))
-    assert "issuer.le.hmac: comes from the variable LE_HMAC" in run(init, "-eab-kid=2", "-check=false", exit_code=1)
-    output = run(api_key, "-offline")
+    assert "issuer.le.hmac: comes from the variable LE_HMAC" in run(init, "--eab-kid=2", "--check=false", exit_code=1)
+    output = run(api_key, "--offline")
     assert "set KEY_HASH" in output
     assert hash_of_printed_key(output) in output
     assert read_content(places) == content
@@ -85,7 +85,7 @@ def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch, 
 
 
 def test_invitation_carries_the_secret_files(run, places, tmp_path):
-    run(init, *NEW, "-secret-files")
+    run(init, *NEW, "--secret-files")
     (tmp_path / "new").mkdir()
     new = ServerInstallationPaths.from_flags(str(tmp_path / "new/config.yml"), ".env")
     NodeConfigBundle.from_installation(places).write_files(new)
@@ -95,15 +95,15 @@ def test_invitation_carries_the_secret_files(run, places, tmp_path):
     assert list_inline_secrets(new) == []
 
     (tmp_path / "new/tls.secret").unlink()
-    with pytest.raises(Conflict, match=r"(?s)new/tls.secret.*then run:.*acme-manager-server -config-path"):
+    with pytest.raises(Conflict, match=r"(?s)new/tls.secret.*then run:.*acme-manager-server --config-path"):
         join._load_received_config(new, ())
 
 
-@pytest.mark.parametrize("flag", ["-ca=none", "-private-ca"])
+@pytest.mark.parametrize("flag", ["--ca=none", "--private-ca"])
 def test_server_with_only_a_private_ca_needs_no_acme_ca(run, places, flag):
-    assert "must be embedded" in run(init, flag, "-storage=https://vault.example", exit_code=1)
-    run(init, flag, "-check=false")
+    assert "must be embedded" in run(init, flag, "--storage=https://vault.example", exit_code=1)
+    run(init, flag, "--check=false")
     assert list(load_installed_config(places).issuers) == ["private-server", "private-client"]
-    assert run(init, flag, "-check=false") == "Nothing had to be changed.\n"
-    run(init, "-ca=letsencrypt", "-contact=me@example.com", "-check=false")
+    assert run(init, flag, "--check=false") == "Nothing had to be changed.\n"
+    run(init, "--ca=letsencrypt", "--contact=me@example.com", "--check=false")
     assert load_installed_config(places).issuers["letsencrypt"].http_challenge

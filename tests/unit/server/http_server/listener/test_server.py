@@ -92,7 +92,7 @@ def test_listen_addresses_are_parsed_like_go(text: str, expected: tuple[str | No
 
 @pytest.mark.parametrize("text", ["", "8989", "host", "host:", ":x", ":70000", "::1:443", ":-1"])
 def test_a_bad_address_names_its_flag(text: str) -> None:
-    with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: '.*' is not an address such as ':8989'"):
+    with pytest.raises(ConfigInvalid, match=r"--server\.listen-address: '.*' is not an address such as ':8989'"):
         parse_listen_address(text)
 
 
@@ -118,7 +118,7 @@ async def test_ipv6_wildcard_includes_ipv4_like_go(monkeypatch: pytest.MonkeyPat
 async def test_port_in_use_error_names_flag() -> None:
     async with open_server() as server, open_api() as api:
         flags = Flags(listen_address=server.url.partition("//")[2])
-        with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: can't listen on"):
+        with pytest.raises(ConfigInvalid, match=r"--server\.listen-address: can't listen on"):
             await run_http_server(
                 api.app,
                 flags,
@@ -530,10 +530,10 @@ async def test_client_ca_admits_only_its_clients(ca: trustme.CA, tmp_path: Path)
 @pytest.mark.parametrize(
     ("change", "flag"),
     [
-        ({"tls_key_file": ""}, "-server.tls-cert-file"),
-        ({"tls_cert_file": "/nowhere.pem"}, "-server.tls-cert-file"),
-        ({"tls_client_ca_file": "/nowhere.pem"}, "-server.tls-client-ca-file"),
-        ({"tls_cert_file": "", "tls_key_file": "", "tls_client_ca_file": "x"}, "-server.tls-client-ca-file"),
+        ({"tls_key_file": ""}, "--server.tls-cert-file"),
+        ({"tls_cert_file": "/nowhere.pem"}, "--server.tls-cert-file"),
+        ({"tls_client_ca_file": "/nowhere.pem"}, "--server.tls-client-ca-file"),
+        ({"tls_cert_file": "", "tls_key_file": "", "tls_client_ca_file": "x"}, "--server.tls-client-ca-file"),
     ],
 )
 def test_unusable_tls_file_error_names_flag(ca: trustme.CA, tmp_path: Path, change: dict[str, Any], flag: str) -> None:

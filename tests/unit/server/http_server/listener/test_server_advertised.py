@@ -29,7 +29,7 @@ def test_advertised_url_is_derived_from_flags(flags: dict[str, str], url: str) -
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "[::1]"])
 def test_cluster_node_does_not_advertise_loopback(host: str) -> None:
     flags = Flags(listen_address=f"{host}:8989")
-    with pytest.raises(ConfigInvalid, match="set -server"):
+    with pytest.raises(ConfigInvalid, match="set --server"):
         compute_advertised_url(flags, RING, is_clustered=True, uses_tls=False)
     assert compute_advertised_url(flags, RING, is_clustered=False, uses_tls=False) == f"http://{host}:8989"
     assert compute_advertised_url(flags, "127.0.0.2", is_clustered=True, uses_tls=False) == f"http://{host}:8989"

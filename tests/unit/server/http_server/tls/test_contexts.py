@@ -237,7 +237,7 @@ def test_startup_is_not_retried_for_invalid_tls_file(tmp_path: Path) -> None:
     for bad_file, content, in_file in ((certificate, b"x", True), (key, b"x", True), (certificate, None, False)):
         before = bad_file.read_bytes()
         bad_file.unlink() if content is None else bad_file.write_bytes(content)
-        with pytest.raises(ConfigInvalid, match=f"-server.tls-{'key' if bad_file == key else 'cert'}-file") as caught:
+        with pytest.raises(ConfigInvalid, match=f"--server.tls-{'key' if bad_file == key else 'cert'}-file") as caught:
             ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
         assert caught.value.is_in_file is in_file
         bad_file.write_bytes(before)

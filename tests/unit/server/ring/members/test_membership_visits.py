@@ -101,7 +101,7 @@ def test_after_a_join_the_state_is_exchanged_again_soon() -> None:
 def test_incompatible_peer_state_raises_error_with_advice() -> None:
     ring = core()
     with pytest.raises(
-        IncompatibleProtocol, match=r"'b' and its peers .* delegate version 5 .* -ring.memberlist.delegate-v"
+        IncompatibleProtocol, match=r"'b' and its peers .* delegate version 5 .* --ring.memberlist.delegate-v"
     ):
         ring.merge_remote_state([push("b", vsn=SERF), push("c", vsn=SERF)], 0.0, join=True)
     assert len(ring.list_members()) == 1

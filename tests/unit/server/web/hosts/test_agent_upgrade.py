@@ -72,7 +72,7 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True, 
     [
         (OFFERED, (), {}, 0, "is up to date"),
         ("1.10.0+4.gabc123", (), {}, 0, "is up to date"),
-        ("1.9.0", ("-dry-run",), {}, 0, "would be upgraded from 1.9.0 to 1.10.0"),
+        ("1.9.0", ("--dry-run",), {}, 0, "would be upgraded from 1.9.0 to 1.10.0"),
         ("1.9.0", ("--dry-run=true",), {}, 0, "would be upgraded from 1.9.0 to 1.10.0"),
         ("1.9.0", ("-dryrun",), {}, 1, "has no flag -dryrun"),
         ("1.9.0", (), {"download": "tr 1 2"}, 1, "does not have the SHA-256 checksum"),
@@ -96,11 +96,11 @@ async def test_older_agent_is_upgraded(tmp_path):
 @pytest.mark.parametrize(
     ("installed", "flags", "exit_code", "version", "message"),
     [
-        ("1.9.0", ("-target=java",), 0, OFFERED, "-target=java"),
+        ("1.9.0", ("--target=java",), 0, OFFERED, "--target=java"),
         ("1.9.0", ("--target", "files"), 0, "1.9.0", "--target files"),
-        ("1.9.0", ("-target=java", "-dry-run"), 0, "1.9.0", "would be upgraded"),
-        (OFFERED, ("-target=jav",), 1, OFFERED, "has no target 'jav'"),
-        ("", ("-target=java",), 1, "", "has no target 'java'"),
+        ("1.9.0", ("--target=java", "--dry-run"), 0, "1.9.0", "would be upgraded"),
+        (OFFERED, ("--target=jav",), 1, OFFERED, "has no target 'jav'"),
+        ("", ("--target=java",), 1, "", "has no target 'java'"),
     ],
 )
 async def test_install_command_upgrades_an_agent_without_the_target(
@@ -113,11 +113,11 @@ async def test_install_command_upgrades_an_agent_without_the_target(
 
 @pytest.mark.parametrize(
     ("installed", "installs", "exit_code", "message"),
-    [("1.9.0", True, 0, "-migrate -yes"), ("1.9.0", False, 1, "can't migrate"), ("", True, 1, "can't migrate")],
+    [("1.9.0", True, 0, "--migrate --yes"), ("1.9.0", False, 1, "can't migrate"), ("", True, 1, "can't migrate")],
 )
 async def test_install_command_upgrades_an_agent_that_cannot_migrate(tmp_path, installed, installs, exit_code, message):
     code, output, _ = await run_upgrade(
-        tmp_path, installed, "-yes", installs=installs, create_path=create_migration_path
+        tmp_path, installed, "--yes", installs=installs, create_path=create_migration_path
     )
     assert code == exit_code
     assert message in output

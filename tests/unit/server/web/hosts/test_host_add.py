@@ -136,7 +136,7 @@ async def test_unattended_command_waits_for_network_and_fails_without_response(t
     path = f"{tmp_path}:{os.environ['PATH']}"
     assert "--retry" in run_aborting_script(unattended, PATH=path, SCRIPT="", CODE="7")
     script = 'echo "${VIA:-directly} $*" >&2; exit 1'
-    for user_id, output in (("0", "directly -yes\n"), ("1000", "sudo -yes\n")):
+    for user_id, output in (("0", "directly --yes\n"), ("1000", "sudo --yes\n")):
         assert run_aborting_script(unattended, PATH=path, SCRIPT=script, CODE="0", USER_ID=user_id).endswith(output)
 
 
@@ -262,6 +262,6 @@ async def test_install_command_passes_a_client_certificate_if_the_server_require
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
-    assert "-client.tls-key-file=/etc/acme-manager/client.key" in run_aborting_script(script, PATH=path)
+    assert "--client.tls-key-file=/etc/acme-manager/client.key" in run_aborting_script(script, PATH=path)
     with_other_key = run_aborting_script(f"set -- --client.tls-key-file /my.key\n{script}", PATH=path)
-    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=/my.key" in with_other_key
+    assert "--client.tls-cert-file=/etc/acme-manager/client.crt --client.tls-key-file=/my.key" in with_other_key

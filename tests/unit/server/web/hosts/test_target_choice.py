@@ -66,7 +66,7 @@ def test_manual_agent_entry_installs_without_pull_only(certificate: Certificate,
     assert not loaded.warnings
     identity = certificate.name or f"{certificate.issuer}/{certificate.domain}"
     assert loaded.config.only_installs(identity)
-    flags = f"FLAGS=-client.tls-pinned-key={PIN}"
+    flags = f"FLAGS=--client.tls-pinned-key={PIN}"
     assert shlex.split(settings.text) == ["ACME_MANAGER_URL=https://acme.test/api/v1", flags]
     curl_arguments = shlex.split(guide(certificate, "tls-client").steps[1].text)
     assert f"{AGENT_CERTIFICATE_FOLDER}{identity}.fullchain.pem" in curl_arguments
@@ -167,7 +167,7 @@ async def test_no_guide_without_read_permission() -> None:
 
 def test_recipes_have_the_client_certificate_if_the_server_requires_one() -> None:
     settings = guide(PLAIN, "manual-agent", mutual_tls=True).steps[2].text
-    assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=" in settings
+    assert "--client.tls-cert-file=/etc/acme-manager/client.crt --client.tls-key-file=" in settings
     assert "--cert /etc/acme-manager/client.crt --key " in guide(PLAIN, "script", mutual_tls=True).steps[1].text
 
 
