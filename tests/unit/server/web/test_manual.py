@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import re
+from urllib.parse import urljoin
 
 import pytest
 
@@ -34,6 +35,22 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     assert {page for page, _ in links if not (site / page).is_file()} == set()
     anchors = {(page, anchor) for page, anchor in links if anchor}
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
+
+
+async def test_links_of_released_programs_reach_a_page_and_its_anchor(site):
+    """See "Change the manual" in docs/internals/common-changes.md for how to keep such a link working."""
+    lines = (website.ROOT / "tests/data/released_manual_links.txt").read_text().splitlines()
+    broken = []
+    async with open_api() as api:
+        for link in (line for line in lines if not line.startswith("#")):
+            path, _, anchor = f"/ui/manual/{link}".partition("#")
+            response = await api.client.get(path)
+            if response.status_code == 303:  # browsers keep the anchor
+                response = await api.client.get(urljoin(path, response.headers["Location"]))
+            html = await response.get_data(as_text=True)
+            if response.status_code != 200 or (anchor and f'id="{anchor}"' not in html):
+                broken.append(link)
+    assert not broken, "\n".join(broken)
 
 
 @pytest.mark.exhaustive
