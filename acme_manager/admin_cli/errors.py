@@ -10,7 +10,7 @@ from typing import IO, Any
 import click
 
 from acme_manager.admin_cli.advice import adapt_advice_to_terminal
-from acme_manager.admin_cli.text import escape_control_characters
+from acme_manager.admin_cli.text import escape_control_characters, format_duration
 
 
 class ExitCode(IntEnum):
@@ -124,7 +124,7 @@ class ApiError(CliError):
         elif self.problem_type and self.status >= 500 and "issuer_problem" not in self.problem:
             lines.append(f"What to do: {server_url}/problems/{self.problem_type}")
         if self.retry_after_seconds is not None:
-            lines.append(f"Try again in {self.retry_after_seconds} seconds.")
+            lines.append(f"Try again in {format_duration(self.retry_after_seconds, round_up=True)}.")
         if self.status >= 500 and "request_id" in self.problem:
             lines.append(f"Request ID in the server's log: {self.problem['request_id']}")
         return "\n".join(lines)

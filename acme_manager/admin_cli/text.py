@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -76,11 +77,12 @@ def format_relative_time(text: str | None) -> str:
     return f"in {format_duration(seconds)}" if seconds > 0 else f"{format_duration(-seconds)} ago"
 
 
-def format_duration(seconds: float) -> str:
-    """Return a duration in the largest unit that gives at least 2, rounded down: `36 hours`, `2 days`."""
+def format_duration(seconds: float, *, round_up: bool = False) -> str:
+    """Return a duration in the largest unit that gives at least 2, by default rounded down: `36 hours`, `2 days`."""
     for unit, unit_seconds in _SECONDS_BY_UNIT:
         if seconds >= 2 * unit_seconds:
-            return format_count(int(seconds // unit_seconds), unit)
+            count = seconds / unit_seconds
+            return format_count(math.ceil(count) if round_up else int(count), unit)
     return "1 second"
 
 
@@ -94,3 +96,16 @@ def describe_token(token: Mapping[str, str]) -> str:
     holder = token["purpose"] or token["owner"]
     name = token.get("token_name")
     return f"'{name}' ({token['id']}, {holder})" if name else f"{token['id']} ({holder})"
+
+
+def to_display_challenge_name(http_challenge: str) -> str:
+    """Return an `http_challenge` as users write it. The API keeps the built-in responder's earlier name."""
+    return "builtin" if http_challenge == "kvring" else http_challenge
+
+
+def format_challenge(challenge: str) -> str:
+    """Return the web UI's label for a certificate's `challenge`, such as "DNS-01 (route53)" for `dns: route53`."""
+    challenge_type, _, solver = challenge.partition(": ")
+    if challenge_type == "http":
+        return f"HTTP-01 ({to_display_challenge_name(solver)})"
+    return f"DNS-01 ({solver})" if challenge_type == "dns" else challenge.capitalize()

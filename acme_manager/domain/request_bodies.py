@@ -279,6 +279,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `zone_without_credentials` is the zone for which an administrator must add DNS credentials.
     `failed_credentials` names the DNS credentials that an administrator must correct.
     `rejected_domains` are the names for which the DNS provider has rejected these credentials.
+    `has_external_redirect` means that an HTTP-01 request is redirected to a host or port that only the CA follows.
     """
 
     check: str
@@ -289,6 +290,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     zone_without_credentials: str = ""
     failed_credentials: str = ""
     rejected_domains: tuple[str, ...] = ()
+    has_external_redirect: bool = False
 
 
 def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:

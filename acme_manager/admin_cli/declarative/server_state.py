@@ -25,6 +25,7 @@ from acme_manager.admin_cli.declarative.model import (
 )
 from acme_manager.admin_cli.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.session import SERVER_OWNER
+from acme_manager.admin_cli.text import to_display_challenge_name
 from acme_manager.common.portable.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {
@@ -36,7 +37,6 @@ _LIST_PATH_BY_SECTION = {
     ENDPOINT.section: "/endpoints",
 }
 _NEWER_KINDS = (DNS_CREDENTIALS, ISSUER, ENDPOINT)  # older releases have neither their routes nor their sections
-_DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
 
 
 class ExistingResource(NamedTuple):
@@ -134,7 +134,7 @@ def _read_api_value(field: Field, record: JsonObject) -> Any:
     if field.key == "san":
         return [name.strip() for name in value.split(",") if name.strip()]
     if field.key == "http_challenge":
-        return _DISPLAY_NAME_BY_HTTP_CHALLENGE.get(value, value)
+        return to_display_challenge_name(value)
     return value
 
 

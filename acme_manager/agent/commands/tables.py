@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.planning.model import StepAction
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -65,7 +66,8 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     days_left: int | None = None
     with suppress(ValueError):
         days_left = days_until(parse_go_time(server_certificate.expires), now)
-    renewal = server_certificate.renewal_date.split(" ")[0] or None
+    due = server_certificate.renewal_due if isinstance(server_certificate, ListedCertificate) else ""
+    renewal = due[: len("YYYY-MM-DD")] or None
     return StatusRow(
         certificate=identity,
         names=names,

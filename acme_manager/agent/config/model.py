@@ -60,9 +60,11 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
 
     `new_key_wanted` is True if a bulk operation replaces the key, so the agent must generate a new one.
     `granted_as` is the identity under which the token was granted the certificate, if the identity has changed since.
+    `renewal_due` is the time of the next renewal, which starts with its date; empty if no renewal is planned.
     """
 
     new_key_wanted: bool = False
+    renewal_due: str = ""
     granted_as: str = ""
 
     @classmethod
@@ -70,8 +72,14 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
         """Parse one entry of the server's certificate list."""
         certificate = certificate_from_json(document)
         renewal = document.get("renewal")
-        needs_new_key = isinstance(renewal, Mapping) and renewal.get("new_key_wanted") is True
-        return cls(**asdict(certificate), new_key_wanted=needs_new_key, granted_as=document.get("granted_as") or "")
+        if not isinstance(renewal, Mapping):  # the Go program has no plan, and renews on the stored date
+            renewal = {"due": certificate.renewal_date}
+        return cls(
+            **asdict(certificate),
+            new_key_wanted=renewal.get("new_key_wanted") is True,
+            renewal_due=str(renewal.get("due") or ""),
+            granted_as=document.get("granted_as") or "",
+        )
 
 
 class CertificateFileFormat(enum.StrEnum):

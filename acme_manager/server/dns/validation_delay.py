@@ -23,6 +23,7 @@ _MAX_DELAY_SECONDS = 600.0
 _RAISED_DELAY_TTL_SECONDS = 3 * 86400.0  # longer than the longest backoff of a renewal
 _MAX_RAISED_DELAYS = 10_000
 
+# Like plugins, these providers get a delay only after a CA has missed a record.
 _SELF_HOSTED_PROVIDERS = frozenset(
     {
         "acme-dns",
@@ -32,7 +33,9 @@ _SELF_HOSTED_PROVIDERS = frozenset(
         "bluecatv2",
         "dnsupdate",
         "efficientip",
+        "exec",
         "gravity",
+        "httpreq",
         "infoblox",
         "mailinabox",
         "namesurfer",
@@ -44,7 +47,6 @@ _SELF_HOSTED_PROVIDERS = frozenset(
         "vinyldns",
     }
 )
-_CUSTOM_PROVIDERS = frozenset({"exec", "httpreq"})  # like plugins, these may write to any kind of name server
 # Each CA has its own words for a missing record, so every error about the record counts unless the lookup has failed.
 _RECORD_PATTERN = re.compile(r"\bTXT\b|correct value not found", re.IGNORECASE)
 _FAILED_LOOKUP_PATTERN = re.compile(r"SERVFAIL|refused|time(d )?out|DNSSEC|networking error", re.IGNORECASE)
@@ -61,7 +63,7 @@ class ValidationDelays:
         delays = [
             self._raised_delays.get(record.name) or (0.0 if only_after_miss else _get_default_delay(record.provider))
             for record in records
-            if _may_delay(record, lookup)
+            if not _has_fixed_wait(record, lookup)
         ]
         return max(delays, default=0.0)
 
@@ -70,12 +72,14 @@ class ValidationDelays:
     ) -> DnsRecordMissed:
         """Double the delay of visible records that the CA has not found, and return the error that says so."""
         delay = min(max(2 * waited_seconds, HOSTED_DELAY_SECONDS), _MAX_DELAY_SECONDS)
-        names = {record.name for record in records if _may_delay(record, lookup)}
+        names = {record.name for record in records if not _has_fixed_wait(record, lookup)}
         for name in names:
             self._raised_delays.put(name, delay)
         explanation = "this server saw the TXT record in DNS, but the CA did not"
         if names:
             explanation += f", so the next attempt waits {delay:g} s for the record to spread"
+        else:
+            explanation += ", and the configured wait for the zone is not extended automatically"
         return DnsRecordMissed(append_sentence(error, explanation), error.problem)
 
 
@@ -89,10 +93,10 @@ def is_missing_record_problem(problem: AcmeProblemDocument | None) -> bool:
     return any(map(is_missing_record_problem, problem.subproblems))
 
 
-def _may_delay(record: TxtRecord, lookup: DnsLookup) -> bool:
-    return record.provider not in _SELF_HOSTED_PROVIDERS and not lookup.get_query_settings(record.name).wait
+def _has_fixed_wait(record: TxtRecord, lookup: DnsLookup) -> bool:
+    return bool(lookup.get_query_settings(record.name).wait)
 
 
 def _get_default_delay(provider: str) -> float:
     is_from_library = provider == "acmesh" or provider in load_lego_providers() or provider in load_lexicon_providers()
-    return HOSTED_DELAY_SECONDS if is_from_library and provider not in _CUSTOM_PROVIDERS else 0.0
+    return HOSTED_DELAY_SECONDS if is_from_library and provider not in _SELF_HOSTED_PROVIDERS else 0.0

@@ -25,8 +25,6 @@ _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_PATH_CHARACTERS = 100
 _GATEWAY_ERRORS = frozenset({502, 503, 504})
 
-EXTERNAL_REDIRECT = "redirects the challenge request to "
-
 
 class Http01Fault(enum.StrEnum):
     """Why a challenge request does not reach this server. Each value is the key of the runbook entry with the fix."""
@@ -45,6 +43,7 @@ class ReachabilityResult:
     detail: str
     fault: Http01Fault | None = None
     final_url: str = ""  # of a probe that has not reached this server
+    has_external_redirect: bool = False
 
     @property
     def remedy(self) -> str:
@@ -103,8 +102,8 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                 url = url.join(response.headers["location"])
                 # A CA would follow the redirect, but this probe does not.
                 if url.host != domain or url.port is not None:
-                    detail = f"{address} {EXTERNAL_REDIRECT}{url.scheme}://{url.netloc.decode('ascii')}"
-                    return ReachabilityResult(None, detail, final_url=_format_url(url))
+                    detail = f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
+                    return ReachabilityResult(None, detail, final_url=_format_url(url), has_external_redirect=True)
                 is_redirected = True
         except (httpx.TransportError, httpx.InvalidURL) as error:
             return describe_failure(None, f"this server can't connect to {address}: {error}", Http01Fault.UNREACHABLE)

@@ -42,6 +42,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.status import format_health, format_status, merge_status_columns, merge_status_fields
 from acme_manager.admin_cli.text import (
+    format_challenge,
     format_command,
     format_count,
     format_relative_time,
@@ -301,7 +302,7 @@ def _print_summary(details: JsonObject) -> None:
             ("Renewal reason", renewal.get("reason")),
             ("Renewal note", details["settings"].get("renewal_note")),
             ("Renewal error", renewal.get("last_error")),
-            ("Challenge", details["challenge"]),
+            ("Challenge", format_challenge(details["challenge"])),
             ("ACME client", details["acme_client"]),
             ("Labels", details["labels"]),
             ("Storage error", details["storage_error"]),

@@ -54,7 +54,7 @@ from acme_manager.server.cli.installation.init_questions import (
 from acme_manager.server.cli.installation.init_stored_entries import build_initial_entries
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.http01.external_store import HTTP01
-from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, check_http01_reachability
+from acme_manager.server.http01.reachability import check_http01_reachability
 from acme_manager.server.ring.settings import list_remote_member_hosts
 from acme_manager.server.services.issuer_settings.initial_entries import locate_initial_entries, write_initial_entries
 from acme_manager.server.services.issuer_settings.record import IssuerSettingsRecord
@@ -607,5 +607,5 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
                 f"{dns_hint}, and you can skip the check",
             )
         print(": ".join(filter(None, (result.detail, result.remedy))))
-        if result.remedy and EXTERNAL_REDIRECT not in result.detail:
+        if result.remedy and not result.has_external_redirect:
             print(f"{dns_hint}.")

@@ -38,7 +38,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.solver import DnsSolverFactory
-from acme_manager.server.http01.reachability import EXTERNAL_REDIRECT, ReachabilityCheck
+from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
@@ -253,7 +253,7 @@ class PreflightChecker:
             return False
         results = await self._run_order_checks(request, {"challenge"}, may_probe=True)
         # A check that passed or could not run has no remedy. The CA follows a redirect, unlike the probe.
-        if not any(result.remedy and EXTERNAL_REDIRECT not in result.detail for result in results):
+        if not any(result.remedy and not result.has_external_redirect for result in results):
             return False
         faults = await self.find_dns_faults(caller, attrs.evolve(params, dns_challenge=AUTO))
         return not faults.blockers

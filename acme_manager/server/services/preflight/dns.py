@@ -178,7 +178,8 @@ async def check_challenge_addresses(
             target = ipv4_records.name  # the end of any CNAME chain
             remedy = (
                 f"add an A or AAAA record for {target} with the address of the server that answers the challenge, "
-                "or use DNS-01, which needs DNS credentials for the zone"
+                "or use DNS-01, which needs DNS credentials for the zone. If the name is misspelled or retired, "
+                "remove the name from the certificate"
             )
             return name, PreflightResult(check=method, ok=False, detail=detail, remedy=remedy)
         if all(map(_is_private_address, addresses)) and await _is_public_ca(issuer):
@@ -198,7 +199,13 @@ async def check_challenge_addresses(
             return PreflightResult(check=method, ok=True, detail=detail)
         probed = await probe_http01(name, addresses)
         final_urls[name] = probed.final_url
-        return PreflightResult(check=method, ok=probed.ok, detail=f"{detail}; {probed.detail}", remedy=probed.remedy)
+        return PreflightResult(
+            check=method,
+            ok=probed.ok,
+            detail=f"{detail}; {probed.detail}",
+            remedy=probed.remedy,
+            has_external_redirect=probed.has_external_redirect,
+        )
 
     results = await map_concurrently(
         check_addresses_of_name, list(identifiers), max_concurrency=_MAX_CONCURRENT_LOOKUPS

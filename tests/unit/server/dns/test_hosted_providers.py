@@ -118,6 +118,14 @@ async def test_retries_wait_longer_after_the_ca_has_missed_a_visible_record(auto
     await site.order("example.com")
 
 
+@pytest.mark.parametrize("provider", ["rfc2136", "pdns", "exec"])
+async def test_retry_succeeds_if_only_the_ca_sees_the_lag_of_an_own_name_server(provider, autojump_clock):
+    site = Site(provider, ca_lag=30, local_lag=0)
+    with pytest.raises(DnsRecordMissed, match="the next attempt waits 60 s"):
+        await site.order("example.com")
+    await site.order("*.example.com")
+
+
 async def test_order_of_an_acme_client_waits_only_after_a_miss(autojump_clock):
     await Site(ca_lag=0, local_lag=0).order("example.com", for_acme_client=True)
     assert elapsed() < 30

@@ -13,7 +13,6 @@ from structlog.testing import capture_logs
 from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.request_bodies import PreflightResult
-from acme_manager.server.http01 import reachability
 from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.dns import MemoryLookup
@@ -49,7 +48,7 @@ async def open_site():
 async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface, port_80, dns_works, expected):
     async def probe(_name, _addresses):
         if port_80 == "redirected":
-            return ReachabilityResult(None, reachability.EXTERNAL_REDIRECT)
+            return ReachabilityResult(None, "redirected", has_external_redirect=True)
         return (
             ReachabilityResult(True, "reached") if port_80 == "open" else ReachabilityResult(None, "connection refused")
         )
