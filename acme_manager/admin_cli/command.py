@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ _LARGE_INSTALLATION_HEADING = "For larger installations"
 _LARGE_INSTALLATION_NAMES = frozenset({"--owner", "--no-owner", "--clear [owners]", "team", "approval"})
 _OUTPUT_FORMATS = ("json", "table")
 _FORMATS_OF_OTHER_TOOLS = ("csv", "jsonl", "wide", "yaml", "yml")
+_SINGLE_DASH_NAME = re.compile(r"-[a-z][a-z0-9-]+")
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 
@@ -76,18 +77,29 @@ class Base64IdArgument(click.Argument):
 
     def escape_dashed_id(self, args: list[str], parameters: list[click.Parameter]) -> list[str]:
         """Return the arguments with an ID that looks like an option moved behind `--`."""
-        options = {name: option for option in parameters if isinstance(option, click.Option) for name in option.opts}
+        options = _index_options_by_name(parameters)
         lacks_last_value = bool(args) and args[-1] in options and not options[args[-1]].is_flag
         if "--" in args or lacks_last_value:  # that option would take `--` as its value
             return args
-        remaining = enumerate(args)
-        for index, word in remaining:
-            if word in options:
-                if not options[word].is_flag:
-                    next(remaining, None)  # the option's value
-            elif self._dashed_id.fullmatch(word):
+        for index, word in _skip_known_options(args, options):
+            if self._dashed_id.fullmatch(word):
                 return [*args[:index], *args[index + 1 :], "--", word]
         return args
+
+
+def _index_options_by_name(parameters: list[click.Parameter]) -> dict[str, click.Option]:
+    options = [parameter for parameter in parameters if isinstance(parameter, click.Option)]
+    return {name: option for option in options for name in (*option.opts, *option.secondary_opts)}
+
+
+def _skip_known_options(args: list[str], options: dict[str, click.Option]) -> Iterator[tuple[int, str]]:
+    """Yield the index and text of each word that is neither an option's exact name nor the value after such a name."""
+    remaining = enumerate(args)
+    for index, word in remaining:
+        if word not in options:
+            yield index, word
+        elif not options[word].is_flag:
+            next(remaining, None)  # the option's value
 
 
 def complete_context_name(_ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
@@ -140,6 +152,7 @@ class Command(click.Command):
                 args = parameter.escape_dashed_id(args, self.get_params(ctx))
         try:
             if not ctx.resilient_parsing:
+                self._reject_single_dash_names(ctx, args)
                 self._reject_repeated_options(ctx, args)
             remaining = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -177,6 +190,20 @@ class Command(click.Command):
             values = value if parameter.multiple else [value]
             if any(isinstance(text, str) and not text.strip() for text in values):
                 raise click.BadParameter("a value is empty. Give a value, or omit the option", ctx, parameter)
+
+    def _reject_single_dash_names(self, ctx: click.Context, args: list[str]) -> None:
+        """Refuse a long option with a single dash. Click would read each letter as an option, or as a value of -o."""
+        options = _index_options_by_name(self.get_params(ctx))
+        for _, word in _skip_known_options(args, options):
+            if word == "--" or not (word.startswith("-") or ctx.allow_interspersed_args):
+                return  # the remaining words are arguments, or belong to a subcommand
+            name = word.partition("=")[0]
+            if not _SINGLE_DASH_NAME.fullmatch(name):
+                continue
+            if f"-{name}" in options:
+                raise click.UsageError(f"No such option '{name}'. Did you mean '-{name}'?", ctx)
+            if name[:2] not in options:
+                raise click.NoSuchOption(name)
 
     def _reject_repeated_options(self, ctx: click.Context, args: list[str]) -> None:
         parameters = [copy(parameter) for parameter in self.get_params(ctx)]

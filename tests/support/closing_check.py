@@ -24,7 +24,7 @@ ApiReader = Callable[[str], Any]
 
 _CURRENT_STATUSES = {"current", "installed"}  # `installed`: the current version, which no known service uses
 _AGENT_COMMAND = re.compile("acme-manager-client|/install/")
-_UNDO_COMMAND = re.compile(r"\s-undo\b|\bservice remove\b")
+_UNDO_COMMAND = re.compile(r"\s--?undo\b|\bservice remove\b")
 _POLL_INTERVAL_SECONDS = 0.5
 
 

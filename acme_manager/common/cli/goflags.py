@@ -1,7 +1,8 @@
 """Parses command lines in the syntax of Go's `flag` package into a class that declares the flags.
 
-`-name` and `--name` are the same. A value follows after `=` or as the next word; for booleans, only after `=`. Unlike
-in Go, a word that belongs to no flag is an error: in Go, `--cleanup true` silently drops all later flags.
+Flags are printed as `--name`, and a single dash also works. A value follows after `=` or as the next word; for
+booleans, only after `=`. Unlike in Go, a word that belongs to no flag is an error: in Go, `--cleanup true` silently
+drops all later flags.
 """
 
 from __future__ import annotations

@@ -95,6 +95,10 @@ class ServerInstallationPaths:
         # Quotes are interpreted as by systemd.
         return split(dotenv.read_dotenv(self.defaults_file, literal=True).get(FLAGS_VARIABLE, ""))
 
+    def has_service_flags(self, flags: Sequence[str]) -> bool:
+        """Return True if the service has all these flags, with one or two dashes. Raises OSError and ValueError."""
+        return {word.lstrip("-") for word in flags} <= {word.lstrip("-") for word in self.read_service_flags()}
+
     def write_service_flags_if_unset(self, flags: Sequence[str]) -> bool:
         """Write the service's flags and return True, unless it already has flags or has no defaults file.
 

@@ -48,7 +48,7 @@ _CONTAINER_COMMANDS = (
         "helm upgrade RELEASE CHART --reuse-values --set backup.enabled=true OPTIONS",
     ),
     _ContainerCommand(
-        r"(acme-manager-server (?:storage status|--config-check|-dns\.check)[^`]*)",
+        r"(acme-manager-server (?:storage status|--config-check|--dns\.check)[^`]*)",
         r"docker exec CONTAINER \1",
         r"kubectl exec POD -- \1",
     ),

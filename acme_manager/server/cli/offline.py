@@ -91,7 +91,9 @@ async def roll_over(config: Config, flags: Flags, issuer_name: str) -> None:
         )
     registry = CollectorRegistry()
     command = AuditedCommand(
-        f"--account.rollover={issuer_name}", "issuer.roll_over", Ref(kind=ObjectKind.ISSUER, name=issuer_name)
+        f"-account.rollover={issuer_name}",  # with a single dash, so that filters for the entry's actor keep matching
+        "issuer.roll_over",
+        Ref(kind=ObjectKind.ISSUER, name=issuer_name),
     )
     timeout_error = IssuerUnavailable(
         f"account key rotation at issuer '{issuer_name}' timed out after {_ROLLOVER_TIMEOUT_SECONDS:g} s; run the "

@@ -89,7 +89,7 @@ class ConfigRestorer:
         flags = [
             word.replace(f"{self.saved.config_dir}/", f"{self.places.config_dir}/") for word in self.saved.service_flags
         ]
-        return [] if set(flags) <= set(self.places.read_service_flags()) else flags
+        return [] if self.places.has_service_flags(flags) else flags
 
     def _decode_config(self) -> str:
         """Return the text of `config.yml`, or an empty string if the text lacks the sections that must be adapted."""

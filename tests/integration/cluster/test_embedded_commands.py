@@ -205,7 +205,7 @@ async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(
         for node in cluster.nodes:
             await node.program.stop()
         last = cluster.nodes[-1]
-        with pytest.raises(CommandFailed, match=r"can't be written .*without.* with -ring\.force-new-cluster"):
+        with pytest.raises(CommandFailed, match=r"can't be written .*without.* with --ring\.force-new-cluster"):
             await cluster.command(last, *backup)
         for words in (backup, restore):
             await cluster.command(last, *words, "--ring.force-new-cluster")

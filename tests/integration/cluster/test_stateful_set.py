@@ -51,7 +51,7 @@ async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, p
                 await trio.sleep(5)
                 assert "is not reachable yet from" in await pods.get_rollout_status(ordinal)
                 address = pods.nodes[ordinal].url.removeprefix("http://")
-                health_check = ("--health", "--health.rollout", f"--server.listen-address={address}")
+                health_check = ("-health", "-health.rollout", f"-server.listen-address={address}")
                 assert (await pods.run_job(*health_check)).returncode == 1
                 pods.update_dns()
                 await pods.wait_until_ready(ordinal)

@@ -136,7 +136,7 @@ async def test_token_account_and_certificate_of_the_go_version_keep_working(tmp_
         (tmp_path / ".env").write_text(dotenv({**dns_environment(dns), "LEGO_CA_CERTIFICATES": str(ca.ca_pem)}))
 
         await run_page_commands(tmp_path, bao)
-        flags = ("--ring.instance-id=node1", "--ring.instance-addr=127.0.0.1", "--ring.instance-port=0")
+        flags = ("-ring.instance-id=node1", "-ring.instance-addr=127.0.0.1", "-ring.instance-port=0")
         node = node_in(tmp_path, f"127.0.0.1:{free_port()}", flags, name="node1")
         try:
             await node.start()

@@ -30,3 +30,9 @@ def test_account_id_can_begin_with_a_dash() -> None:
 def test_mistakes_in_options_are_still_refused(arguments: list[str]) -> None:
     with pytest.raises(click.UsageError):
         discovery.group.commands["ignore"].make_context("ignore", arguments)
+
+
+def test_values_and_short_options_are_not_taken_for_long_options() -> None:
+    arguments = ["--reason", "-json", "-ojson", "--", "-help"]
+    values = discovery.group.commands["ignore"].make_context("ignore", arguments).params
+    assert (values["entry_id"], values["reason"]) == ("-help", "-json")

@@ -33,5 +33,5 @@ def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> No
 
 def test_man_page_matches_the_help_text() -> None:
     page = man_pages.render_all_files()["man/man1/acme-manager-server.1"]
-    assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
+    assert "\\fB\\-\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
     assert "Default: 7946" in page

@@ -222,8 +222,8 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
             if exact_file and new.replaces_exact and outcome.name not in left_out:
                 raise Conflict(
                     f"--replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still "
-                    f"serve {exact_file}: run the install command without --replace, and then remove that file, and any "
-                    "SNI filter for that name, from the web server's configuration"
+                    f"serve {exact_file}: run the install command without --replace, and then remove that file, and "
+                    "any SNI filter for that name, from the web server's configuration"
                 )
             if outcome.breaks_name:
                 raise WebServerRefused(

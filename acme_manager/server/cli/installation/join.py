@@ -29,7 +29,7 @@ from acme_manager.server.setup.backup_folders import DROP_IN_FILE
 from acme_manager.server.setup.installed_config import load_installed_config
 from acme_manager.server.setup.other_node import NodeConfigBundle, UnauthenticatedNodeClient
 
-_TLS_FLAG_PREFIX = "-server.tls-"
+_TLS_FLAG_PREFIX = "server.tls-"
 _PROGRAM = "acme-manager-server join"
 
 
@@ -120,7 +120,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     current_flags = places.read_service_flags()
     instance_flags = [f"--ring.instance-id={node_name}"] if flags.instance_id else []
     required_flags = [*bundle.relocate_flags(places), *instance_flags]
-    flags_to_add = [] if set(required_flags) <= set(current_flags) else required_flags
+    flags_to_add = [] if places.has_service_flags(required_flags) else required_flags
     flags_saved = bool(flags_to_add) and places.write_service_flags_if_unset(flags_to_add)
     changed_paths = [*written_paths, places.defaults_file] if flags_saved else written_paths
     print(f"\nWritten: {', '.join(map(str, changed_paths))}")
@@ -148,7 +148,7 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
         config.tls.is_enabled or any(_TLS_FLAG_PREFIX in word for word in (*current_flags, *flags_to_add))
     ):
         print(
-            f"If the other nodes set flags that start with {_TLS_FLAG_PREFIX}, set the same flags{location_hint}, and "
+            f"If the other nodes have flags starting with --{_TLS_FLAG_PREFIX}, set the same flags{location_hint}, and "
             "copy the files that those flags name to this host."
         )
     own_addresses = list_local_member_addresses(config.common.ring_members)

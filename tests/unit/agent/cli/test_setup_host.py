@@ -221,8 +221,8 @@ def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_corr
     "settings",
     [
         "ACME_MANAGER_URL=https://a.test,https://b.test\n",
-        "ACME_MANAGER_URL=https://a.test\nFLAGS=--client.tls-ca-file=/ca.pem\n",
-        "FLAGS=--client.manager-url=https://a.test\n",
+        "ACME_MANAGER_URL=https://a.test\nFLAGS=-client.tls-ca-file=/ca.pem\n",
+        "FLAGS=-client.manager-url=https://a.test\n",
     ],
 )
 def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_server(
@@ -246,6 +246,7 @@ def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_
         ("systemctl reload apache2", False, True),
         ("systemctl reload apache2", True, False),
         ("/old/bin/acme-manager-client setup -reload=nginx", True, True),
+        ("/old/bin/acme-manager-client setup --reload=nginx", True, True),
         ("/usr/local/bin/deploy", False, False),
     ],
 )

@@ -76,7 +76,7 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
     ("command", "failed_step", "advice"),
     [
         ("agent setup -reload=nginx", "nginx -t", "nginx's configuration is invalid: run `nginx -t`"),
-        ("agent setup -reload=haproxy", "haproxy -c -f /etc/haproxy/haproxy.cfg", "is invalid: run `haproxy -c -f"),
+        ("agent setup --reload=haproxy", "haproxy -c -f /etc/haproxy/haproxy.cfg", "is invalid: run `haproxy -c -f"),
         ("agent setup -reload=nginx", "nginx -s reload", "code 1: test the configuration with `nginx -t`"),
         ("systemctl reload apache2", "job", "code 1: test the configuration with `apachectl -t`"),
         ("custom", "nginx -t", "code 1: see the agent's log"),

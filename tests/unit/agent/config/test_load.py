@@ -100,7 +100,7 @@ def test_an_empty_file_has_the_defaults(tmp_path: Path) -> None:
 
 
 def test_missing_file_error_names_the_flag(tmp_path: Path) -> None:
-    with pytest.raises(ConfigInvalid, match=r"No such file or directory; set the path with -client\.config-path"):
+    with pytest.raises(ConfigInvalid, match=r"No such file or directory; set the path with --client\.config-path"):
         load_agent_config(tmp_path / "nope.yml", {})
 
 

@@ -20,6 +20,7 @@ def build_entry(identity: str, *folders: str, hook: str = "", service: str = "")
     [
         ([build_entry("www")], ["www"]),
         ([build_entry("www", hook="/usr/bin/acme-manager-client setup -reload=nginx")], ["nginx"]),
+        ([build_entry("www", hook="/usr/bin/acme-manager-client setup --reload=nginx")], ["nginx"]),
         ([build_entry("www", "/srv/wiki/tls", hook="systemctl reload caddy.service")], ["caddy", "wiki"]),
         ([build_entry("mail", "/etc/ssl/acme-manager/mail")], ["mail"]),
         ([build_entry("www", service="nginx"), build_entry("shop", service="nginx")], ["nginx@www", "nginx@shop"]),

@@ -105,7 +105,7 @@ def test_mode_of_a_host_that_enrolls_again(tmp_path: Path, flags: str, entry: st
 def test_setup_keeps_flags_that_an_administrator_has_given_to_the_service(tmp_path: Path) -> None:
     places = AgentInstallation(tmp_path)
     places.defaults.parent.mkdir(parents=True)
-    places.defaults.write_text('FLAGS="--log.level debug --client.tls-pinned-key=old --client.tls-key-file /old.key"\n')
+    places.defaults.write_text('FLAGS="--log.level debug -client.tls-pinned-key=old --client.tls-key-file /old.key"\n')
     assert places.read_client_certificate_paths() == ("", "/old.key")
     places.write_server_connection_settings("https://manager.test", "", "token", {})
     places.write_client_certificate_flags("/new.crt", "/new.key")

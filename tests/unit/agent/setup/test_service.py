@@ -27,6 +27,7 @@ def installed(folder: Path, flags: str) -> ServerInstallationPaths:
         ),
         ("--ring.instance-id=a --ring.instance-addr 10.0.0.1 --ring.join-members=10.0.0.2", ""),
         ("--server.listen-address=:9000 --log.level=debug", "--server.listen-address=:9000 --log.level=debug"),
+        ("-ring.instance-id=a -ring.instance-addr 10.0.0.1 -cleanup", "-cleanup"),
         ("--server.listen-address 10.0.0.1:8989 --cleanup=true", "--cleanup=true"),
     ],
 )
@@ -57,6 +58,12 @@ def test_existing_flags_are_kept(tmp_path: Path) -> None:
     places = installed(tmp_path, "--log.level=debug")
     assert not places.write_service_flags_if_unset(["--cleanup"])
     assert places.read_service_flags() == ["--log.level=debug"]
+
+
+def test_service_flags_are_recognized_with_one_or_two_dashes(tmp_path: Path) -> None:
+    places = installed(tmp_path, "-log.level=debug --cleanup")
+    assert places.has_service_flags(["--log.level=debug", "-cleanup"])
+    assert not places.has_service_flags(["--log.level=info"])
 
 
 def test_no_flags_file_is_written_without_the_package(tmp_path: Path) -> None:

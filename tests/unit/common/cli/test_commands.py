@@ -57,6 +57,25 @@ def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
                 parse_command_line(program, [*names, *shlex.split(example.partition(">")[0])])
 
 
+@pytest.mark.parametrize("program", [SERVER, AGENT], ids=["server", "agent"])
+def test_examples_mean_the_same_with_a_single_dash(program):
+    for names, command in command_paths(program):
+        if command.name == "help":
+            continue
+        for example in command.examples:
+            words = [*names, *shlex.split(example.partition(">")[0])]
+            expected = parse_command_line(program, words)
+            parsed = parse_command_line(program, [re.sub("^--", "-", word) for word in words])
+            assert (parsed.path, parsed.arguments) == (expected.path, expected.arguments)
+
+
+def test_install_scripts_of_all_releases_find_their_flags_in_the_help(capsys):
+    assert "\n  setup " in run_until_exit(AGENT, ["-help"], capsys)[1]
+    text = run_until_exit(AGENT, ["setup", "-help"], capsys)[1]
+    assert re.search(r"^  -target .*\n.* files,", text, re.MULTILINE)
+    assert "\n  -migrate\n" in text
+
+
 def test_help_shows_the_flags_of_the_command_and_help_all_shows_the_rest(capsys):
     restore = run_until_exit(SERVER, ["restore", "--backup.interval=bad", "-h"], capsys)[1]
     assert "  --backup.identity-file string\n" in restore

@@ -79,27 +79,27 @@ def test_omitted_flags_have_their_defaults() -> None:
     assert Example().group == {"seed": (), "wait": 0.2}
 
 
-LEFT_OVER = "a flag starts with '-' and takes at most one value"
+LEFT_OVER = "a flag starts with '--' and takes at most one value"
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["-nmae=x"], "flag provided but not defined: -nmae, did you mean -name?"),
-        (["-zzz"], "flag provided but not defined: -zzz; -help-all lists all flags"),
-        (["-name"], "flag needs an argument: -name, write -name=… (string)"),
-        (["---name"], "bad flag syntax: ---name; write -name or -name=value"),
-        (["-=x"], "bad flag syntax: -=x; write -name or -name=value"),
-        (["-on=yes"], 'invalid boolean value "yes" for flag -on: must be true or false'),
-        (["-count=ten"], 'invalid value "ten" for flag -count: must be a whole number'),
-        (["-count="], 'invalid value "" for flag -count: must be a whole number'),
-        (["-count= 1"], 'invalid value " 1" for flag -count: must be a whole number'),
-        (["-count=\u0661"], 'invalid value "\u0661" for flag -count: must be a whole number'),
-        (["-count=9223372036854775808"], 'invalid value "9223372036854775808" for flag -count: is out of range'),
-        (["-count=0"], 'invalid value "0" for flag -count: must be between 1 and 20'),
-        (["-every=5"], "invalid value \"5\" for flag -every: '5' has no unit: use 5s for seconds or 5m for minutes"),
-        (["-every=0"], 'invalid value "0" for flag -every: must be at least 1ms'),
-        (["-on", "true", "-name=x"], "unexpected argument 'true': write -on=true"),
+        (["-nmae=x"], "flag provided but not defined: --nmae, did you mean --name?"),
+        (["-zzz"], "flag provided but not defined: --zzz; --help-all lists all flags"),
+        (["-name"], "flag needs an argument: --name, write --name=… (string)"),
+        (["---name"], "bad flag syntax: ---name; write --name or --name=value"),
+        (["-=x"], "bad flag syntax: -=x; write --name or --name=value"),
+        (["-on=yes"], 'invalid boolean value "yes" for flag --on: must be true or false'),
+        (["-count=ten"], 'invalid value "ten" for flag --count: must be a whole number'),
+        (["-count="], 'invalid value "" for flag --count: must be a whole number'),
+        (["-count= 1"], 'invalid value " 1" for flag --count: must be a whole number'),
+        (["-count=\u0661"], 'invalid value "\u0661" for flag --count: must be a whole number'),
+        (["-count=9223372036854775808"], 'invalid value "9223372036854775808" for flag --count: is out of range'),
+        (["-count=0"], 'invalid value "0" for flag --count: must be between 1 and 20'),
+        (["-every=5"], "invalid value \"5\" for flag --every: '5' has no unit: use 5s for seconds or 5m for minutes"),
+        (["-every=0"], 'invalid value "0" for flag --every: must be at least 1ms'),
+        (["-on", "true", "-name=x"], "unexpected argument 'true': write --on=true"),
         (["-name", "x", "y"], f"unexpected argument 'y': {LEFT_OVER}"),
         (["-", "-on"], f"unexpected argument '-': {LEFT_OVER}"),
         (["--", "x"], f"unexpected argument 'x': {LEFT_OVER}"),
@@ -125,7 +125,7 @@ def test_a_wrong_command_line_exits_with_status_2_and_one_line_on_stderr(capsys:
     with pytest.raises(SystemExit) as ended:
         read("-on", "true")
     assert ended.value.code == 2
-    assert capsys.readouterr() == ("", "example: unexpected argument 'true': write -on=true\n")
+    assert capsys.readouterr() == ("", "example: unexpected argument 'true': write --on=true\n")
 
 
 @pytest.mark.parametrize(
@@ -145,11 +145,11 @@ def test_arguments_and_flags_may_be_mixed(words, arguments, flags):
 
 def test_flag_help_has_type_and_default():
     assert format_flags_help(FLAGS) == (
-        '  -count int\n\tA count. (default "3")\n'
-        '  -every duration\n\tA period. (default "30m")\n'
-        "  -g.seed string\n\tSeeds.\n"
-        '  -g.wait duration\n\tWait. (default "200ms")\n'
-        '  -kept\n\tAnother switch. (default "true")\n'
-        "  -name string\n\tA name.\n"
-        "  -on\n\tA switch.\n"
+        '  --count int\n\tA count. (default "3")\n'
+        '  --every duration\n\tA period. (default "30m")\n'
+        "  --g.seed string\n\tSeeds.\n"
+        '  --g.wait duration\n\tWait. (default "200ms")\n'
+        '  --kept\n\tAnother switch. (default "true")\n'
+        "  --name string\n\tA name.\n"
+        "  --on\n\tA switch.\n"
     )

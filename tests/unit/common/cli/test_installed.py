@@ -32,7 +32,7 @@ def test_command_uses_the_settings_of_the_service(package: InstalledPackageDefau
     expected = ["--client.pull-only", f"--client.config-path={config}", f"--client.token-file={token}", "--json"]
     assert package.add_default_flags(["--json"], environ) == expected
     assert environ["ACME_MANAGER_URL"] == "https://acme.test/api/v1"
-    named = ["--client.config-path", str(config)]
+    named = ["-client.config-path", str(config)]
     assert package.add_default_flags(named, {}) == ["--client.pull-only", f"--client.token-file={token}", *named]
 
 
@@ -51,7 +51,7 @@ def test_quotes_and_dollars_are_read_like_systemd_does(package: InstalledPackage
 def test_explicit_settings_take_precedence(package: InstalledPackageDefaults) -> None:
     for given in (
         ["--client.config-path=/other.yml"],
-        ["--client.token-file", "x"],
+        ["-client.token-file", "x"],
         ["--client.manager-url=https://x"],
     ):
         assert package.add_default_flags(given, {}) == given

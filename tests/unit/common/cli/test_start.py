@@ -58,7 +58,7 @@ def test_an_interrupt_while_the_program_is_imported_ends_it_quietly(name: str) -
 
 @pytest.mark.parametrize(
     ("name", "flag", "buffered"),
-    [("server", "--dns.list", True), ("server", "--version", True), ("client", "--help", False)],
+    [("server", "--dns.list", True), ("server", "-version", True), ("client", "--help", False)],
 )
 def test_closed_output_pipe_is_handled(name: str, flag: str, buffered: bool) -> None:
     reader, output = os.pipe()

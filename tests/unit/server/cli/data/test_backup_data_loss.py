@@ -93,7 +93,7 @@ async def test_unwritable_directories_lose_nothing_and_block_no_restore(
     monkeypatch.setattr(pre_restore_backup, "open_for_atomic_replace", open_unless_read_only)
     storage = create_storage("b" * 16, "existing")
     if not is_any_directory_writable:
-        with pytest.raises(Conflict, match=r"add -backup\.skip-safety-copy"):
+        with pytest.raises(Conflict, match=r"add --backup\.skip-safety-copy"):
             await commands.restore(commands.directory, storage, backup_replace=True)
         assert await read_certificate(storage) == "existing"
     await commands.restore(

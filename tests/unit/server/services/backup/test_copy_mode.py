@@ -86,7 +86,7 @@ def test_node_without_the_setting_never_leads_a_copy():
 def test_copy_refuses_the_addresses_of_other_nodes_except_in_a_pod(monkeypatch):
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     config = attrs.evolve(CONFIG, common=attrs.evolve(TEST_COPY, ring_members=("127.0.0.2",)))
-    with pytest.raises(ConfigInvalid, match=r"remove common\.ring_members and -ring\.join-members"):
+    with pytest.raises(ConfigInvalid, match=r"remove common\.ring_members and --ring\.join-members"):
         require_isolated_test_copy(config, Flags(ring_join_members="127.0.0.2:7946"))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     require_isolated_test_copy(attrs.evolve(CONFIG, common=TEST_COPY), Flags(ring_join_members="127.0.0.2:7946"))
