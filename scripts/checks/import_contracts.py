@@ -1,4 +1,4 @@
-"""A contract type for import-linter, registered in pyproject.toml."""
+"""A contract type for import-linter, registered in importlinter.toml."""
 
 from __future__ import annotations
 

@@ -18,8 +18,7 @@ _PACKAGE = ROOT / "acme_manager"
 
 def build_package_table(_current_rows: Rows) -> Rows:
     """Return a row for each package: its layer, its purpose, and the public modules that other packages may import."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    contracts = project["tool"]["importlinter"]["contracts"]
+    contracts = tomllib.loads((ROOT / "importlinter.toml").read_text(encoding="utf-8"))["contracts"]
     layers_by_package = {
         contract["containers"][0]: contract["layers"] for contract in contracts if contract.get("exhaustive")
     }

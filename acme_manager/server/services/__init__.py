@@ -1,5 +1,5 @@
 """Use cases and their state, independent of any HTTP request.
 
-The packages form layers, which pyproject.toml lists. A package's `wiring.py` creates its services and registers their
-background tasks; `core.py` connects the packages of the main job, and the `wiring.py` here adds the features.
+The packages form layers, which importlinter.toml lists. A package's `wiring.py` creates its services and registers
+their background tasks; `core.py` connects the packages of the main job, and the `wiring.py` here adds the features.
 """
