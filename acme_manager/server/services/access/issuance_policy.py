@@ -40,7 +40,6 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.access.owner_names import collect_owner_names
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
-from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
@@ -57,6 +56,13 @@ class ApprovalCheck(Protocol):
         """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
 
 
+class TakeoverCheck(Protocol):
+    """Protects the hosts that install a certificate."""
+
+    def check_new_key(self, caller: Token, current: Certificate) -> None:
+        """Raise NameNotAllowed if the caller must not move a certificate to a key that the server won't have."""
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CertificateAuthorizer:
     """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
@@ -67,7 +73,7 @@ class CertificateAuthorizer:
 
     deps: NodeDeps
     approvals: ApprovalCheck
-    takeover: TakeoverGuard
+    takeover: TakeoverCheck
     open_order_keys: Callable[[], Iterable[str]]
     get_reached_deletion_limit: Callable[[str], int | None]  # by owner
     is_plan: bool = False

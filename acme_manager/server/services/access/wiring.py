@@ -15,7 +15,11 @@ from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.install_commands import InstallCommands
 from acme_manager.server.services.access.invitations import InvitationStore
-from acme_manager.server.services.access.offboarding.access_review import AccessReviewer, RevocationAnalyzer
+from acme_manager.server.services.access.offboarding.access_review import (
+    AccessReviewer,
+    RevocationAnalyzer,
+    TokenUserLookup,
+)
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
 from acme_manager.server.services.access.offboarding.service import PENDING_OFFBOARDINGS, Offboarding
 from acme_manager.server.services.access.pending_requests import PendingRequests
@@ -31,7 +35,6 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
-from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
@@ -72,7 +75,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     owners: OwnerDirectory,
     teams: TeamStore,
     tokens: Tokens,
-    token_users: TokenUsers,
+    token_users: TokenUserLookup,
     users: OffboardedUsers,
     restore_reviews: RestoreReviews,
     approvals: Approvals,

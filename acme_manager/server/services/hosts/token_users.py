@@ -40,6 +40,10 @@ class TokenUsers:
             return [token.enrolled_host]
         return names
 
+    def get_host_names_by_key(self, token: Token) -> dict[str, str]:
+        """Return the names of the hosts that have reported with a token, by the keys of their reports."""
+        return {host.key: host.report.host for host in self.list_reports(token)}
+
     def list_other_online_hosts(self, host_name: str, tokens: Iterable[Token]) -> list[str]:
         """Return the other hosts that still report with a host's tokens, such as a clone."""
         hosts = (host for token in tokens for host in self.list_current_reports(token))

@@ -28,10 +28,19 @@ from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
-from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+class TokenUserLookup(Protocol):
+    """Finds the hosts and ACME accounts that use a token."""
+
+    def get_host_names_by_key(self, token: Token) -> Mapping[str, str]:
+        """Return the names of the hosts that have reported with a token, by the keys of their reports."""
+
+    async def list_account_ids(self, token: Token) -> Sequence[str]:
+        """Return the IDs of the ACME accounts that were registered with a token, including ended accounts."""
 
 
 class Usage(Protocol):
@@ -149,7 +158,7 @@ class AccessReviewer:
     unrevoked: UnrevokedCertificates
     shared_keys: SharedKeyFinder
     csrs: PendingCsrStore
-    token_users: TokenUsers
+    token_users: TokenUserLookup
     users: UserDirectory
     has_valid_key_or_link: Callable[[User], bool]
     analyze_revocations: RevocationAnalyzer
@@ -274,15 +283,15 @@ class AccessReviewer:
         usages = await self.analyze_revocations(tokens)
         reviewed_tokens = []
         async for token, usage in CooperativeIterator(zip(tokens, usages, strict=True)):
-            hosts = self.token_users.list_reports(token)
+            hosts = self.token_users.get_host_names_by_key(token)
             endpoints = [
-                await references.find_keys(Relation.ENDPOINT_CHECKED_BY_HOST, host.key)
-                async for host in CooperativeIterator(hosts)
+                await references.find_keys(Relation.ENDPOINT_CHECKED_BY_HOST, host_key)
+                async for host_key in CooperativeIterator(hosts)
             ]
             reviewed_tokens.append(
                 ReviewedToken(
                     token=token,
-                    hosts=[host.report.host for host in hosts],
+                    hosts=list(hosts.values()),
                     endpoint_count=sum(map(len, endpoints)),
                     is_in_use=usage.in_use,
                     last_used_at=self.fetches.last_token_activity(token.id),
