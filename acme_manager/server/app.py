@@ -47,7 +47,7 @@ from acme_manager.server.acme_server.server import create_acme_server
 from acme_manager.server.asgi import WebApplication
 from acme_manager.server.dns.credentials import DnsCredentialsReader
 from acme_manager.server.dns.registry import DnsProviderRegistry, create_provider_sources
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http_server.app import ApiLimits
 from acme_manager.server.http_server.forwarding.forward import (
     ForwardingTimeouts,

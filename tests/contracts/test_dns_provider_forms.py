@@ -36,7 +36,7 @@ from acme_manager.server.dns.registry import (
     create_provider_sources,
     get_provider_documentation_link,
 )
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.lego import LegoProviderSource
 from tests.fakes.anycast import AnycastZone, WaitSkipper
 from tests.integration.dns.shipped import runner

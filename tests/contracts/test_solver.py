@@ -19,7 +19,7 @@ from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.ports.challenges import Challenge, ChallengeSolver
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dns.metrics import DnsMetrics
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver, TlsAlpnSolver, build_store_solver
 from tests.fakes.single_node import SingleNode
 from tests.integration.dns.servers import config, environ

@@ -18,7 +18,7 @@ from acme_manager.server.dns.lookup import DnsLookup, PrimaryCnameQuery, Resolve
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.query import DnsServer
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource, ProviderFactory
 
 

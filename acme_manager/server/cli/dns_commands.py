@@ -30,7 +30,7 @@ from acme_manager.server.dns.registry import (
     create_provider_sources,
     get_provider_documentation_link,
 )
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.runtime.storage import open_storage
 
 _MAX_CONCURRENT_PLUGIN_CHECKS = 4

@@ -46,7 +46,8 @@ from acme_manager.server.dns.propagation import RecordVisibility
 from acme_manager.server.dns.providers import ZoneAwareDnsProvider
 from acme_manager.server.dns.query import DnsServer
 from acme_manager.server.dns.responses import NO_RESPONSE_YET
-from acme_manager.server.dns.solver import Dns01Solver, DnsProgressObserver, DnsSolverFactory
+from acme_manager.server.dns.solver import Dns01Solver, DnsProgressObserver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 
 _MAX_CONCURRENT_CHECKS = 16
 

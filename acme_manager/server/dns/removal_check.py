@@ -9,7 +9,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.server.dns.challenge import TxtRecord
 from acme_manager.server.dns.propagation import RecordVisibility
 from acme_manager.server.dns.record_state import UnconfirmedRemoval
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 
 _log = structlog.get_logger(__name__)
 

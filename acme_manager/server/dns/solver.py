@@ -2,61 +2,37 @@
 
 from __future__ import annotations
 
-import copy
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
+from typing import Protocol
 
-import attrs
 import structlog
 import trio
-from msgspec.structs import replace
-from prometheus_client import CollectorRegistry
 
-from acme_manager.common.config.dns_provider_forms import FIXED_VARIABLES
-from acme_manager.common.config.model import AUTO, Config, DnsConfig, DnsCredentials
+from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import (
-    ConfigInvalid,
-    DnsCredentialsReserved,
     DnsFailed,
     DomainValidationFailed,
-    InputRejected,
-    ValidationError,
 )
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
-from acme_manager.common.ports.clock import Clock
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently, run_in_background
-from acme_manager.domain.certificates.names import Identifier, find_unregistered_domain
 from acme_manager.server.dns.challenge import (
     DNS_01_TYPE,
     TxtQueryResult,
     TxtRecord,
-    build_txt_record_name,
     compute_challenge_txt_value,
     get_challenge_record_name,
-    is_within_zone,
     parse_txt_challenge_record,
 )
 from acme_manager.server.dns.credentials import (
-    ConfusableOwnerFinder,
-    DnsCredentialsReader,
     DnsProviderBinding,
-    DnsProviderReference,
-    can_owner_use_credentials,
-    find_no_confusable_owners,
-    has_credential_sets,
-    iter_provider_references,
-    select_provider_bindings,
 )
 from acme_manager.server.dns.lookup import (
     DnsLookup,
     PrimaryCnameQuery,
-    format_unhosted_zone_advice,
-    format_zone_mismatch_advice,
 )
 from acme_manager.server.dns.metrics import DnsMetrics
-from acme_manager.server.dns.persist import DnsPersistSolver
 from acme_manager.server.dns.plugin import PluginDnsProvider
 from acme_manager.server.dns.propagation import (
     DnsPropagationChecker,
@@ -65,33 +41,25 @@ from acme_manager.server.dns.propagation import (
     RecordVisibility,
 )
 from acme_manager.server.dns.providers import (
-    DnsProviderInfo,
     DnsProviderWithTiming,
-    ZoneAwareDnsProvider,
     is_record_exists_error,
 )
 from acme_manager.server.dns.query import DnsServer
 from acme_manager.server.dns.record_state import SharedTxtRecordState, get_provider_binding
-from acme_manager.server.dns.registry import BUILT_IN_REGISTRY, DnsProviderRegistry
 from acme_manager.server.dns.rfc2136 import Rfc2136DnsProvider
-from acme_manager.server.dns.sources.base import get_http_plugin_variables
 from acme_manager.server.dns.validation_delay import is_missing_record_problem
 from acme_manager.server.dns.writer import (
     DEFAULT_ORDER_TIMEOUT_SECONDS,
     MAX_CONCURRENT_CHANGES_PER_ORDER,
     TxtRecordWriter,
 )
+from acme_manager.server.dns.zone_diagnosis import ZoneDiagnosis
 
 _log = structlog.get_logger(__name__)
 
 
 REMOVAL_TIMEOUT_SECONDS = 60.0  # for all records of an order: plugins can be slow, and change one at a time
 CANCELLED_REMOVAL_TIMEOUT_SECONDS = 10.0  # once the order is cancelled, for example at shutdown
-_FORMER_CREDENTIALS_TTL_SECONDS = 86400.0
-_MAX_FORMER_CREDENTIAL_NAMES = 1024
-_MAX_FORMER_VERSIONS_PER_NAME = 3
-_DELEGATION_LOOKUP_TIMEOUT_SECONDS = 5.0
-_DIAGNOSIS_TIMEOUT_SECONDS = 5.0  # for the lookups that explain a failure
 
 
 class DnsProgressObserver:
@@ -113,280 +81,23 @@ class DnsProgressObserver:
         """Handle the result of a query to a server."""
 
 
-class DnsSolverFactory:
-    """Creates a solver for each order.
+class DnsSolverContext(Protocol):
+    """What all solvers of a node share. A reload can replace `lookup` and `propagation` during an order."""
 
-    There is one factory per process. Its solvers share the cache of zones, and the state of the records in use.
-    `registry`, `environ` and `credentials` come from the configuration.
-    """
-
-    def __init__(
-        self,
-        config: DnsConfig,
-        environ: Mapping[str, str],
-        metrics: DnsMetrics,
-        registry: DnsProviderRegistry = BUILT_IN_REGISTRY,
-        credentials: Mapping[str, DnsCredentials] | None = None,
-        *,
-        secrets: DnsCredentialsReader | None = None,
-        is_leader: Callable[[], bool] = lambda: True,
-        find_confusable_owners: ConfusableOwnerFinder = find_no_confusable_owners,
-    ) -> None:
-        self.metrics = metrics
-        self.record_state = SharedTxtRecordState()
-        self.secrets = secrets or DnsCredentialsReader()
-        self.is_leader = is_leader  # whether this node is still responsible for orders
-        self.find_confusable_owners = find_confusable_owners
-        self._environ = environ
-        self._registry = registry
-        self._credentials = credentials or {}
-        self._delegations: dict[str, str] = {}  # by domain: the target of its challenge in a zone of credentials
-        self._former_credentials = ExpiringCache[Sequence[DnsCredentials]](
-            _FORMER_CREDENTIALS_TTL_SECONDS, _MAX_FORMER_CREDENTIAL_NAMES
-        )
-        self._apply_lookup_config(config)
-
-    @classmethod
-    def from_config(
-        cls,
-        config: Config,
-        metrics: CollectorRegistry,
-        providers: DnsProviderRegistry,
-        *,
-        secrets: DnsCredentialsReader | None = None,
-        is_leader: Callable[[], bool] = lambda: True,
-        find_confusable_owners: ConfusableOwnerFinder = find_no_confusable_owners,
-    ) -> DnsSolverFactory:
-        """Create a factory for a configuration."""
-        registry = providers.with_config(config)
-        return cls(
-            config.dns,
-            config.environ,
-            DnsMetrics(metrics),
-            registry,
-            config.dns_credentials,
-            secrets=secrets,
-            is_leader=is_leader,
-            find_confusable_owners=find_confusable_owners,
-        )
-
-    def _apply_lookup_config(self, config: DnsConfig) -> None:
-        self.lookup = DnsLookup(config)
-        self.propagation = DnsPropagationChecker(self.lookup)
-
-    @asynccontextmanager
-    async def prepare_reconfiguration(self, old: Config, new: Config) -> AsyncIterator[Callable[[], None]]:
-        """Check the providers that issuers use; yield the step that switches to the settings in `new`.
-
-        Records that are in use are not affected. Raises ConfigInvalid for a provider that would stop working.
-        """
-        previous_errors = self._validate_configured_providers(old)
-        new_errors = [error for error in self._validate_configured_providers(new) if error not in previous_errors]
-        if new_errors:
-            raise ConfigInvalid("config", new_errors)
-
-        def apply_new_config() -> None:
-            self._environ = new.environ
-            self._registry = self._registry.with_config(new)
-            self.apply_credentials(new)
-            if new.dns != old.dns:
-                self._apply_lookup_config(new.dns)
-
-        yield apply_new_config
-
-    def apply_credentials(self, config: Config) -> None:
-        """Use the DNS credentials of this configuration from now on.
-
-        Deleted and replaced credentials stay in memory for a day, only to remove the records that they have written.
-        """
-        for name, credentials in self._credentials.items():
-            if config.dns_credentials.get(name) != credentials:
-                versions = [credentials, *(self._former_credentials.get(name) or ())]
-                self._former_credentials.put(name, versions[:_MAX_FORMER_VERSIONS_PER_NAME])
-        self._credentials = config.dns_credentials
+    lookup: DnsLookup
+    propagation: DnsPropagationChecker
+    record_state: SharedTxtRecordState
+    metrics: DnsMetrics
+    is_leader: Callable[[], bool]
 
     def get_credentials(self, name: str) -> DnsCredentials | None:
         """Return the current DNS credentials with this name, if any."""
-        return self._credentials.get(name)
-
-    def with_credentials(self, credentials: Mapping[str, DnsCredentials]) -> DnsSolverFactory:
-        """Return a factory with other credentials, to preview or test a change. The records in use stay shared."""
-        factory = copy.copy(self)
-        factory._credentials = credentials  # noqa: SLF001 a copy of this object
-        return factory
-
-    def _validate_configured_providers(self, config: Config) -> list[ValidationError]:
-        errors: dict[ValidationError, None] = {}
-        registry = self._registry.with_config(config)
-        for reference in iter_provider_references(config):
-            section, name, _ = reference.path
-            try:
-                registry.validate_provider(reference.provider, reference.environ, self.lookup)
-            except ConfigInvalid as error:
-                if section == "issuer":
-                    errors.update(dict.fromkeys(error.validation_errors))
-                elif reference.has_all_variables:
-                    errors.update(
-                        {
-                            ValidationError(f"{section}.{name}.env", str(detail)): None
-                            for detail in error.validation_errors
-                        }
-                    )
-            except InputRejected as error:
-                errors[ValidationError(".".join(reference.path), str(error))] = None
-        return list(errors)
-
-    def validate_provider(self, reference: DnsProviderReference) -> DnsProviderWithTiming:
-        """Set up a provider to validate its settings. Raises the same errors as `create_solver`."""
-        provider = self._registry.validate_provider(reference.provider, reference.environ, self.lookup)
-        self.metrics.initialize_provider_counters(reference.provider)
-        return provider
-
-    async def remove_record(self, record: TxtRecord) -> None:
-        """Try once to remove a record of any order, unless an order in progress needs it.
-
-        Any recent version of the credentials may have written the record, and a version for another account may report
-        success without removing anything. So each version is tried. Raises DnsFailed if all versions fail.
-        """
-        former_versions = self._former_credentials.get(record.credentials) or ()
-        factories = [
-            self.with_credentials({**self._credentials, credentials.name: credentials})
-            for credentials in former_versions
-            if credentials.provider == record.provider
-        ]
-        if not factories or self.get_credentials(record.credentials) is not None:
-            factories.insert(0, self)
-        failures = []
-        for factory in factories:
-            try:
-                await factory._remove_with_current_credentials(record)  # noqa: SLF001 a copy of this object
-            except DnsFailed as error:
-                failures.append(error)
-        if len(failures) == len(factories):
-            raise failures[0]
-
-    async def _remove_with_current_credentials(self, record: TxtRecord) -> None:
-        writer = TxtRecordWriter(
-            self.record_state,
-            self.metrics,
-            self.create_provider_for_binding,
-            lambda name: self.select_provider_bindings(record.provider, name, "")[0],
-            {},
-            get_credentials=self.get_credentials,
-            lookup=self.lookup,
-        )
-        await writer.remove_record(record, retry_timeout=0.0)
-
-    async def check_removal(self, record: TxtRecord) -> RecordVisibility:
-        """Return what the name servers show of a removed record; NOT_CHECKED if the record is expected to remain."""
-        if self.record_state.is_overwritten_later(record):
-            return RecordVisibility.NOT_CHECKED
-        visibility = await self.propagation.check_visibility(record)
-        return RecordVisibility.NOT_CHECKED if record in self.record_state.ref_counts else visibility
-
-    def create_solver(self, name: str, owner: str = "") -> Dns01Solver:
-        """Create a solver for an owner's certificate.
-
-        `name` is one that `dns_challenge` accepts: a set of credentials, a provider, or `auto`. Providers are set up
-        each time, so that a changed secret applies immediately. Raises InvalidRequest for a name that does not exist or
-        that the owner may not use, and ConfigInvalid if the provider's variables are wrong.
-        """
-        if name in self._credentials and not self.can_owner_use_credentials(self._credentials[name], owner):
-            _log.info("the DNS credentials are restricted to other owners", credentials=name, owner=owner)
-            raise DnsCredentialsReserved(name, owner)
-        providers = {}
-        if name != AUTO and not has_credential_sets(self._credentials, name):
-            providers[DnsProviderBinding(name)] = self.create_provider_from_environment(name)
-        return Dns01Solver(self, name, owner, providers)
-
-    def create_persist_solver(self, clock: Clock) -> DnsPersistSolver:
-        """Return the solver for dns-persist-01."""
-        return DnsPersistSolver(lambda: self.lookup, clock)
-
-    def list_providers(self) -> Iterator[DnsProviderInfo]:
-        """Return all providers of the registry."""
-        return self._registry.list_providers()
 
     def select_provider_bindings(self, dns_challenge: str, name: str, owner: str) -> Sequence[DnsProviderBinding]:
         """Select the providers that write the record at `name`, the end of a CNAME chain. Raises DnsFailed."""
-        return select_provider_bindings(self._credentials, dns_challenge, name, owner, self.find_confusable_owners)
-
-    def has_credentials_for(self, name: str, owner: str) -> bool:
-        """Return whether a name is in a zone of credentials that an owner may use."""
-        return any(
-            any(is_within_zone(name, zone) for zone in credentials.zones)
-            and self.can_owner_use_credentials(credentials, owner)
-            for credentials in self._credentials.values()
-        )
-
-    def can_validate(self, domain: str, owner: str) -> bool:
-        """Return whether an owner has credentials for a domain, or for the known target of its CNAME delegation."""
-        target = self._delegations.get(domain.removeprefix("*."))
-        return self.has_credentials_for(domain, owner) or (
-            target is not None and self.has_credentials_for(target, owner)
-        )
-
-    async def look_up_delegations(self, identifiers: Sequence[Identifier], owner: str) -> bool:
-        """Return whether `can_validate` holds for all names, after following the CNAME records that matter.
-
-        After a failed lookup, the earlier result stays.
-        """
-        if not any(
-            credentials.zones and self.can_owner_use_credentials(credentials, owner)
-            for credentials in self._credentials.values()
-        ):
-            return False
-        for identifier in identifiers:
-            if not self.has_credentials_for(identifier.value, owner):
-                with trio.move_on_after(_DELEGATION_LOOKUP_TIMEOUT_SECONDS), suppress(DnsFailed):
-                    await self.follow_delegation(build_txt_record_name(identifier))
-            if not self.can_validate(identifier.value, owner):
-                return False
-        return True
-
-    async def follow_delegation(self, record_name: str) -> Sequence[str]:
-        """Return where a dns-01 record belongs, and remember the result for `can_validate`. Raises DnsFailed."""
-        targets = await self.lookup.find_txt_record_targets(record_name)
-        target = targets[0]  # the record's own name if only a wildcard CNAME matches, which delegates nothing
-        domain = record_name.partition(".")[2]
-        if any(
-            is_within_zone(target, zone) for credentials in self._credentials.values() for zone in credentials.zones
-        ):
-            self._delegations[domain] = target
-        else:
-            self._delegations.pop(domain, None)
-        return targets
-
-    def can_owner_use_credentials(self, credentials: DnsCredentials, owner: str) -> bool:
-        """Return whether a set of credentials may be used for an owner's certificates."""
-        return can_owner_use_credentials(credentials, owner, self.find_confusable_owners)
-
-    def create_provider_from_environment(self, name: str) -> DnsProviderWithTiming:
-        """Set up a provider with the variables of the environment. Raises the same errors as `create_solver`."""
-        return self._registry.create_provider(name, self._environ, self.lookup)
 
     async def create_provider_for_binding(self, binding: DnsProviderBinding) -> DnsProviderWithTiming:
-        """Set up a provider with the variables of its credentials. Raises DnsFailed and `create_solver`'s errors."""
-        if not binding.credentials:
-            return self.create_provider_from_environment(binding.provider)
-        credentials = self._credentials.get(binding.credentials)
-        if credentials is None:
-            raise DnsFailed(
-                f"the DNS credentials '{binding.credentials}' no longer exist; add them again on the DNS providers "
-                "page, or choose another dns_challenge",
-                cause="credentials",
-            )
-        variables = await self.secrets.read_variables(credentials)
-        try:
-            provider = self._registry.create_provider(binding.provider, variables, self.lookup)
-        except ConfigInvalid as error:
-            raise ConfigInvalid(f"DNS credentials '{credentials.name}'", error.validation_errors) from error
-        if not isinstance(provider, PluginDnsProvider):
-            return provider
-        if credentials.is_stored:  # these can't have proxy and CA variables of their own
-            fixed_variables = FIXED_VARIABLES.get(binding.provider, {})
-            variables = {**get_http_plugin_variables(self._environ), **variables, **fixed_variables}
-        return replace(provider, plugin=attrs.evolve(provider.plugin, env={**provider.plugin.env, **variables}))
+        """Set up a provider with the variables of its credentials."""
 
 
 class Dns01Solver:
@@ -394,25 +105,26 @@ class Dns01Solver:
 
     def __init__(
         self,
-        factory: DnsSolverFactory,
+        context: DnsSolverContext,
         name: str,
         owner: str,
         providers: Mapping[DnsProviderBinding, DnsProviderWithTiming],
     ) -> None:
-        self._factory = factory
-        self._record_state = factory.record_state
-        self._value_slots = factory.record_state.value_slots
+        self._context = context
+        self._record_state = context.record_state
+        self._value_slots = context.record_state.value_slots
         self._dns_challenge = name
         self._owner = owner
         self._writer = TxtRecordWriter(
-            factory.record_state,
-            factory.metrics,
-            factory.create_provider_for_binding,
+            context.record_state,
+            context.metrics,
+            context.create_provider_for_binding,
             lambda name: self.select_provider_bindings(name)[0],
             providers,
-            get_credentials=factory.get_credentials,
-            lookup=factory.lookup,
+            get_credentials=context.get_credentials,
+            lookup=context.lookup,
         )
+        self._zone_diagnosis = ZoneDiagnosis(lambda: context.lookup, self._writer.get_provider_for_record)
         self.observer = DnsProgressObserver()
         # Called with a record's error, or with None once the record is in DNS.
         self.on_record_result: Callable[[TxtRecord, DnsFailed | None], None] = lambda _record, _error: None
@@ -507,12 +219,12 @@ class Dns01Solver:
             return written
 
         async with AsyncExitStack() as stack:
-            stack.enter_context(self._factory.lookup.tcp_pool.keep_alive())
+            stack.enter_context(self._context.lookup.tcp_pool.keep_alive())
             batch = await self._reserve_batch(txt_records, required, stack)
             visible: Sequence[TxtRecord] = ()
             delay = 0.0
             try:
-                async with self._add_zone_diagnosis_to_errors(batch):
+                async with self._zone_diagnosis.extend_errors(batch):
                     written = await map_concurrently(
                         write_record, batch, max_concurrency=MAX_CONCURRENT_CHANGES_PER_ORDER
                     )
@@ -520,7 +232,7 @@ class Dns01Solver:
                     propagation = await self._wait_for_propagation(present, write_errors)
                 visible = present if propagation.was_seen else ()
                 delay = self._record_state.validation_delays.get_seconds(
-                    present, self._factory.lookup, only_after_miss=self.waits_only_after_miss
+                    present, self._context.lookup, only_after_miss=self.waits_only_after_miss
                 )
                 if delay:
                     await self.wait_before_validation(delay)
@@ -534,7 +246,7 @@ class Dns01Solver:
             except DomainValidationFailed as error:
                 if visible and is_missing_record_problem(error.problem):
                     raise self._record_state.validation_delays.record_miss(
-                        visible, self._factory.lookup, error, delay
+                        visible, self._context.lookup, error, delay
                     ) from error
                 raise
             finally:
@@ -581,7 +293,7 @@ class Dns01Solver:
             return False
         if is_record_exists_error(str(error)):
             return True
-        return await self._factory.propagation.check_visibility(record) is RecordVisibility.VISIBLE
+        return await self._context.propagation.check_visibility(record) is RecordVisibility.VISIBLE
 
     async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
         """Remove an earlier process's records, except those in use here. Tries all, and then raises DnsFailed."""
@@ -603,7 +315,7 @@ class Dns01Solver:
         start_time = trio.current_time()
         outcome = "failed"
         try:
-            result = await self._factory.propagation.wait_for_propagation(expected, self.observer.on_server_queried)
+            result = await self._context.propagation.wait_for_propagation(expected, self.observer.on_server_queried)
             outcome = "ok"
             for record in records:
                 self.on_record_result(record, None)
@@ -612,71 +324,14 @@ class Dns01Solver:
             failure = error
         finally:
             seconds = trio.current_time() - start_time
-            self._factory.metrics.propagation_seconds.labels(self._dns_challenge, outcome).observe(seconds)
-        message = "; ".join([str(failure), *write_errors, *await self._describe_zone_mismatches(records)])
+            self._context.metrics.propagation_seconds.labels(self._dns_challenge, outcome).observe(seconds)
+        message = "; ".join([str(failure), *write_errors, *await self._zone_diagnosis.describe_mismatches(records)])
         raise DnsFailed(message, server=failure.server, cause=failure.cause) from failure
-
-    @asynccontextmanager
-    async def _add_zone_diagnosis_to_errors(self, records: Sequence[TxtRecord]) -> AsyncIterator[None]:
-        """Extend errors in the block if a record's domain does not exist, or its zone is not hosted by the provider.
-
-        Each provider reports these cases in different words.
-        """
-        failure = None
-        try:
-            yield
-        except DnsFailed as error:
-            failure = error
-        if failure is None:
-            return
-        with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS), suppress(DnsFailed):
-            for record in records:
-                zone = await self._factory.lookup.find_zone(record.name)
-                missing = find_unregistered_domain(record.name, zone)
-                if missing:
-                    message = f"the domain {missing} does not exist in DNS, or has expired: {failure}"
-                    failure = DnsFailed(message, server=failure.server, cause="zone")
-                    break
-                if failure.cause == "zone" and await self._is_zone_unhosted(record):
-                    remedy = format_unhosted_zone_advice(record.name, await self._factory.lookup.find_zone(record.name))
-                    failure = DnsFailed(f"{failure}; {remedy}", server=failure.server, cause="zone")
-                    break
-        raise failure
-
-    async def _is_zone_unhosted(self, record: TxtRecord) -> bool:
-        """Return True if the record's provider reports that it has no zone for the record."""
-        provider = await self._writer.get_provider_for_record(record)
-        if not isinstance(provider, ZoneAwareDnsProvider):
-            return False
-        try:
-            await provider.find_hosted_zone(record.name)
-        except DnsFailed as error:
-            return error.cause == "zone"
-        return False
-
-    async def _describe_zone_mismatches(self, records: Sequence[TxtRecord]) -> list[str]:
-        """Describe the records that a provider wrote to another zone than the one in which this host finds the name."""
-        messages: dict[str, None] = {}
-        with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS):
-            for record in records:
-                with suppress(DnsFailed):
-                    provider = await self._writer.get_provider_for_record(record)
-                    if not isinstance(provider, ZoneAwareDnsProvider):
-                        continue
-                    hosted_zone = await provider.find_hosted_zone(record.name)
-                    zone = await self._factory.lookup.find_zone(record.name)
-                    if hosted_zone != zone:
-                        message = (
-                            f"the DNS provider wrote the record to its zone {hosted_zone}: "
-                            f"{format_zone_mismatch_advice(hosted_zone, zone)}"
-                        )
-                        messages[message] = None
-        return list(messages)
 
     async def _release_and_remove_records(self, records: Sequence[TxtRecord]) -> None:
         for record in records:
             self._record_state.ref_counts.remove_reference(record)
-        if not self._factory.is_leader():
+        if not self._context.is_leader():
             return  # the new leader has taken over the order, and may need the same records
         async with run_in_background() as nursery:
             with trio.move_on_after(REMOVAL_TIMEOUT_SECONDS, shield=True) as removal_scope:
@@ -687,15 +342,15 @@ class Dns01Solver:
     async def find_txt_record_targets(self, name: str) -> Sequence[str]:
         """Return where a TXT record for `name` belongs. The lookup may query the provider's primary name server."""
         query_primary: PrimaryCnameQuery | None = None
-        if not self._factory.lookup.get_query_settings(name).ask_authoritative:
+        if not self._context.lookup.get_query_settings(name).ask_authoritative:
             with suppress(DnsFailed):
                 provider = await self.get_provider_for_binding(self.select_provider_bindings(name)[0], name)
                 query_primary = provider.query_cname if isinstance(provider, Rfc2136DnsProvider) else None
-        return await self._factory.lookup.find_txt_record_targets(name, query_primary)
+        return await self._context.lookup.find_txt_record_targets(name, query_primary)
 
     def select_provider_bindings(self, name: str) -> Sequence[DnsProviderBinding]:
         """Return the providers that would write the record at `name`, the end of a CNAME chain. Raises DnsFailed."""
-        return self._factory.select_provider_bindings(self._dns_challenge, name, self._owner)
+        return self._context.select_provider_bindings(self._dns_challenge, name, self._owner)
 
     async def get_provider_for_binding(self, binding: DnsProviderBinding, name: str) -> DnsProviderWithTiming:
         """Return the provider of a binding, set up for the record at `name`. Raises DnsFailed."""

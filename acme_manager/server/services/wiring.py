@@ -18,7 +18,7 @@ from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.teams.store import TeamStore

@@ -18,7 +18,8 @@ from acme_manager.server.dns.lego_providers import load_lego_providers
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.providers import DnsProviderSource
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.solver import Dns01Solver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.base import VERIFIED_LIBRARY_PROVIDERS
 from acme_manager.server.dns.sources.lego import LegoProviderSource
 from acme_manager.server.dns.sources.lexicon import LexiconProviderSource, LexiconProviderSpec, load_lexicon_providers

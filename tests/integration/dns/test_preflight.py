@@ -10,7 +10,7 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.metrics import DnsMetrics
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.server.services.preflight.check import check_name_servers

@@ -14,7 +14,7 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dev.zone import run_dev_nameserver
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.lego import LegoProviderSource
 from tests.integration.dns.shipped import runner
 from tests.support.faults import Answer, faulty_server

@@ -17,7 +17,8 @@ from acme_manager.common.errors import DnsFailed
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.solver import Dns01Solver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.issuance.issuer import AcmeIssuer
 from tests.fakes.order import obtain
 from tests.integration.dns.servers import TimeoutSkippingObserver, config

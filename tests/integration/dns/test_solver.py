@@ -27,7 +27,8 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.query import DnsServer as Server
 from acme_manager.server.dns.query import send_dns_query
-from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.solver import Dns01Solver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.dns_server import DnsServer

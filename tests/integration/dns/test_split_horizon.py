@@ -16,7 +16,8 @@ from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.query import DnsServer
-from acme_manager.server.dns.solver import DnsProgressObserver, DnsSolverFactory
+from acme_manager.server.dns.solver import DnsProgressObserver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from tests.integration.dns.servers import TimeoutSkippingObserver, environ
 from tests.integration.dns.servers import config as dns_config
 from tests.support.servers.bind import bind

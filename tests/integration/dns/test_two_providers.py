@@ -18,7 +18,8 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import Dns01Solver, DnsSolverFactory
+from acme_manager.server.dns.solver import Dns01Solver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.solvers import BuiltinHttpSolver

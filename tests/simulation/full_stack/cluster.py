@@ -323,7 +323,7 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
         "acme_manager.server.app.open_acme_issuer": lambda *_: nullcontext(ca),
         "acme_manager.server.app.register_process_tasks": lambda _deps: None,  # these tasks tune the garbage collector
         "acme_manager.server.app.random": SimpleNamespace(Random=lambda: random.Random(entropy.random())),
-        "acme_manager.server.dns.solver.DnsLookup": lambda _config: MemoryLookup({}),
+        "acme_manager.server.dns.solver_factory.DnsLookup": lambda _config: MemoryLookup({}),
         "acme_manager.common.storage.transport.create_client_tls_context": lambda _file: ssl.SSLContext(
             ssl.PROTOCOL_TLS_CLIENT
         ),

@@ -30,7 +30,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
 from acme_manager.domain.times import format_utc_time, parse_timestamp
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT, is_message_about_down_hosts
 from acme_manager.server.ring.seeds import parse_seed
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers

@@ -14,7 +14,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 from acme_manager.server.dns.providers import ProviderSupportTier, is_credential_variable
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.issuers.private_ca_roles import find_builtin_max_days

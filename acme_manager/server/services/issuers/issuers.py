@@ -29,7 +29,7 @@ from acme_manager.domain.certificates.names import validate_names_share_challeng
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.server.dns.challenge import build_txt_record_name
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.issuance.issuer import AcmeIssuer, collect_issuer_settings
 from acme_manager.server.issuance.manual import ManualIssuer
 from acme_manager.server.services.issuers.ca_identity import identify_ca

@@ -36,7 +36,7 @@ from acme_manager.server.dns.challenge import (
     split_challenge_type_and_provider,
 )
 from acme_manager.server.dns.credentials import DnsProviderBinding, describe_missing_credentials, has_credential_sets
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 
 _KNOWN_DIRECTORY_URLS = frozenset(ca.ca_dir_url for ca in KNOWN_CAS.values())

@@ -17,7 +17,7 @@ from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.health.condition import BlockingSetting, SettingsBlocker
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.issuers.defining_files import find_order_files
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability import RenewabilityRule, RenewalOutlook

@@ -34,7 +34,7 @@ from acme_manager.domain.certificates.keys import identifier_to_general_name, ke
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.orders.http_challenge import BUILTIN, to_display_challenge_name
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, split_challenge_type_and_provider
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.external_store import Http01ResponseStore, Http01StoreSolver, StoreFactory
 from acme_manager.server.http01.memcached import MemcachedChallengeStore
 from acme_manager.server.http01.s3 import S3ChallengeStore, apply_s3_defaults

@@ -32,7 +32,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.dns.challenge import TxtRecord, parse_txt_challenge_record
 from acme_manager.server.dns.propagation import RecordVisibility
 from acme_manager.server.dns.removal_check import STILL_VISIBLE_REASON, confirm_removals
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.store import CertificateStore

@@ -37,7 +37,7 @@ from acme_manager.domain.request_bodies import PreflightResult, merge_results_by
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.server.dns.lookup import DnsLookup
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog

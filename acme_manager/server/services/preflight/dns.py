@@ -30,7 +30,7 @@ from acme_manager.server.dns.challenge import (
 )
 from acme_manager.server.dns.lookup import DnsLookup, ResolvedRecords
 from acme_manager.server.dns.preflight import check_dns01_prerequisites, check_dns_persist_records
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.solvers import NO_CHALLENGE

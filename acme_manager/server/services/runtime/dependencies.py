@@ -21,7 +21,7 @@ from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.common.util.pauses import PauseDetector
 from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck, check_http01_reachability
 from acme_manager.server.notifiers.send import is_usable_apprise_url
 from acme_manager.server.services.collections.registry import CollectionRegistry

@@ -30,7 +30,7 @@ from acme_manager.server.dns.credentials import DnsCredentialsReader, DnsProvide
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.providers import DnsProviderWithTiming
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.dns.fakes import MemoryProvider

@@ -12,7 +12,7 @@ from acme_manager.common.config.model import DnsConfig, DnsCredentials
 from acme_manager.common.errors import DnsFailed
 from acme_manager.server.dns.challenge import TxtRecord
 from acme_manager.server.dns.metrics import DnsMetrics
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 
 RECORD = TxtRecord("rfc2136", "_acme-challenge.example.com", "value", credentials="zone")
 

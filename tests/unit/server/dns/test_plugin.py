@@ -30,7 +30,7 @@ from acme_manager.server.dns.plugin import (
 )
 from acme_manager.server.dns.propagation import PropagationTiming
 from acme_manager.server.dns.registry import DnsProviderRegistry, create_provider_sources
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.plugins import plugin, plugin_runner

@@ -14,7 +14,7 @@ from acme_manager.common.errors import DnsFailed
 from acme_manager.server.dns.credentials import DnsProviderBinding
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.support.expected_errors import raises_dns_failure
 from tests.unit.server.dns.fakes import MemoryProvider

@@ -8,7 +8,7 @@ from acme_manager.common.config.model import CommonConfig, Config, DnsConfig, Is
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.server.dns.challenge import TxtRecord
 from acme_manager.server.dns.metrics import DnsMetrics
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 
 VARIABLES = {"RFC2136_NAMESERVER": "127.0.0.1:53"}
 CA = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", dns_challenge="rfc2136")

@@ -18,12 +18,8 @@ from acme_manager.server.dns.credentials import DnsProviderReference
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.propagation import DnsPropagationChecker
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import (
-    CANCELLED_REMOVAL_TIMEOUT_SECONDS,
-    REMOVAL_TIMEOUT_SECONDS,
-    Dns01Solver,
-    DnsSolverFactory,
-)
+from acme_manager.server.dns.solver import CANCELLED_REMOVAL_TIMEOUT_SECONDS, REMOVAL_TIMEOUT_SECONDS, Dns01Solver
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.zones import ServedLookup
 from tests.unit.server.dns.fakes import MemoryProvider
@@ -165,7 +161,7 @@ async def test_cancelled_removal_gets_a_grace_period(
 
 async def test_former_leader_leaves_records_to_new_leader(solver: Dns01Solver, provider: MemoryProvider) -> None:
     async with solver.present(challenge_records("a")):
-        solver._factory.is_leader = lambda: False
+        solver._context.is_leader = lambda: False
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 

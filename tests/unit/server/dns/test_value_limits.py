@@ -24,7 +24,7 @@ from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.propagation import DnsPropagationChecker
 from acme_manager.server.dns.query import DnsServer
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup

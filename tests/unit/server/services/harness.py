@@ -25,7 +25,7 @@ from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.acme_server.clients import AcmeClientRegistry
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import Http01Fault, ReachabilityResult
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.common.config.model import CommonConfig, DnsConfig, DnsCredentials, IssuerConfig, Plugin
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry, create_provider_sources
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.server.dns.sources.lego import LegoProviderSource
 from acme_manager.server.services.node_checks.checks import DnsProviderMonitor

@@ -7,7 +7,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.registry import DnsProviderRegistry
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.server.services.orders.open_orders import OrphanedTxtRecords
 from tests.fakes.storage import MemoryStorage

@@ -26,7 +26,7 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.dns.providers import DnsProviderWithTiming
-from acme_manager.server.dns.solver import DnsSolverFactory
+from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import ProviderFactory
 from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
