@@ -1,25 +1,17 @@
-"""The agent's client for the server's API.
-
-A request is retried, and sent to other servers, only if that is safe: if it only reads, or if it did not reach a
-server. A request that may have reached a server is never repeated, because the CA would see two orders. The next run
-determines its outcome.
-"""
+"""The agent's client for the server's API."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import attrs
 import httpx
 import msgspec
-import structlog
-import trio
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
@@ -33,28 +25,18 @@ from acme_manager.agent.server.connection import (
 )
 from acme_manager.agent.server.errors import (
     API_PREFIX,
-    OrderFailed,
     ServerRejectedRequest,
     ServerUnavailable,
-    build_key_refused_error,
     describe_connection_error,
-    describe_unexpected_response,
     extract_error_message,
-    parse_problem_document,
-    parse_retry_after_header,
     strip_secrets_from_url,
 )
-from acme_manager.agent.server.key_refusal import is_key_rejection_problem
+from acme_manager.agent.server.failover import FailoverClient
 from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.common.errors import OrderInProgress
-from acme_manager.common.net.errors import (
-    CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
-)
 from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.tls import create_client_tls_context
-from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.certificates.certificate import (
     AGENT_SETTINGS,
     Certificate,
@@ -63,28 +45,18 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
 from acme_manager.domain.endpoints.probe_report import DueChecksResponse, EndpointProbeReport
-from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.text.sanitize import refuse_private_keys
-from acme_manager.domain.times import parse_http_date
 
-_log = structlog.get_logger(__name__)
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}
 _MAX_CONNECTIONS = 16  # more than the number of concurrent steps in a run
 _IDLE_CONNECTION_SECONDS = 30.0
 _MAX_CONNECTION_AGE_SECONDS = 6 * 3600.0  # several event streams share one TLS handshake
 _RESTORE_TIMEOUT_SECONDS = 120.0
 _OUTDATED_HOST_USES = {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.ARRIVING}
-T = TypeVar("T")
 _DISCOVERY_BATCH_SIZE = 200  # certificates in a request
-_FAILOVER_READ_TIMEOUT_SECONDS = 10.0  # applies while there is another server to try
-_RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
-_REQUEST_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
-_IN_PROGRESS_PROBLEMS = ("/problems/order-under-way", "/problems/operation-in-progress")
-_NO_LEADER_PROBLEMS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing was done
-_OUTCOME_UNKNOWN_PROBLEM = "/problems/outcome-unknown"  # the leader was lost during the request
 
 
 class CertificateChangeEvent(msgspec.Struct, frozen=True):
@@ -134,32 +106,12 @@ class HostEnrollment(msgspec.Struct, frozen=True):
         return f"the clients of {self.trusted_issuer}" if self.trusted_issuer else self.names[0]
 
 
-class ServerClient:
+class ServerClient(FailoverClient):
     """A client for the server's API. Its methods raise ServerUnavailable and ServerRejectedRequest.
 
     Methods that wait for a CA raise OrderInProgress if the order takes too long; repeating the request joins that
     order.
     """
-
-    def __init__(
-        self,
-        settings: ServerConnectionSettings,
-        common: CommonSection,
-        client: httpx.AsyncClient,
-        server_selector: PreferredServerSelector | None = None,
-    ) -> None:
-        self._settings = settings
-        self._common = common
-        self._http_client = client
-        self._server_selector = server_selector or PreferredServerSelector()
-        self._urls = self._server_selector.order_urls(settings.urls)
-        self.tokens = [settings.token, *settings.fallback_tokens]
-        self.renewal_due = False  # whether the server has asked for the token to be renewed
-        self.server_time: datetime | None = None  # from the Date header of the last response
-        self.configured_url = settings.urls[0]  # the first URL that the administrator configured
-        self.node_urls: tuple[str, ...] | None = None  # as announced by the server; None until it does
-        self.list_version = ""  # from the last response; only the complete list of certificates has a version
-        self.configured_url_and_token = (self.configured_url, settings.token)
 
     async def renew_token(self) -> str:
         """Renew the API token and return its successor.
@@ -371,7 +323,10 @@ class ServerClient:
         if stream:  # older servers ignore these parameters
             query += [("stream", f"{stream.seconds:g}"), ("host", stream.host), ("machine_id", read_machine_id())]
         result = await self._send_read_request(
-            "GET", f"/events?{urlencode(query)}", long_poll_timeout=timeout + CONNECT_TIMEOUT_SECONDS, stream=stream
+            "GET",
+            f"/events?{urlencode(query)}",
+            long_poll_timeout=timeout + CONNECT_TIMEOUT_SECONDS,
+            read_stream=stream.read if stream else None,
         )
         if isinstance(result, CertificateChangeEvent):
             return result
@@ -420,187 +375,6 @@ class ServerClient:
         path = f"/endpoint-checks/{quote(endpoint_id, safe='')}"
         await self._send_write_request("POST", path, attrs.asdict(report), timeout=READ_TIMEOUT_SECONDS)
 
-    async def _send_read_request(
-        self, method: str, path: str, *, long_poll_timeout: float = 0.0, stream: StreamOptions | None = None
-    ) -> Any:
-        """Send a read-only request, with retries on every server.
-
-        With `long_poll_timeout`, the request may take that many seconds, and is sent to each server only once.
-        Returns the JSON document, or the result of `stream.read` if the response is an event stream.
-        """
-        last_error = "no server is configured"
-        attempts = (
-            len(self._urls) if long_poll_timeout else max(self._common.http_client_retry_max + 1, len(self._urls))
-        )
-        for attempt in range(attempts):
-            retry_after: float | None = None
-            has_untried_server = attempt + 1 < len(self._urls)
-            timeout = long_poll_timeout or (
-                _FAILOVER_READ_TIMEOUT_SECONDS if has_untried_server else READ_TIMEOUT_SECONDS
-            )
-            try:
-                response = await self._send_with_token_fallback(method, path, None, timeout, may_stream=bool(stream))
-                if stream and _is_event_stream(response):
-                    async with aclosing(response):
-                        return await stream.read(response)
-            except httpx.HTTPError as error:
-                last_error = describe_connection_error(self._urls[0], error, self._settings)
-                self.switch_to_next_server()
-            else:
-                if response.status_code not in {*_RETRYABLE_STATUSES, *self._common.http_client_retry_status_code}:
-                    return self._decode_json_or_raise(response)
-                last_error = extract_error_message(response)
-                retry_after = parse_retry_after_header(response)
-                self.switch_to_next_server()
-            all_servers_tried = (attempt + 1) % len(self._urls) == 0
-            if all_servers_tried and attempt < self._common.http_client_retry_max and not long_poll_timeout:
-                delay = self._compute_retry_delay(attempt, retry_after)
-                _log.debug("server did not answer", path=path, error=last_error, retry_in=round(delay, 3))
-                await trio.sleep(delay)
-        raise ServerUnavailable(
-            f"no server answered {method} {path.partition('?')[0]} (check that the ACME Manager server is running and "
-            f"reachable): {last_error}"
-        )
-
-    async def _send_write_request(
-        self, method: str, path: str, body: Mapping[str, Any] | None = None, *, timeout: float | None = None
-    ) -> Any:
-        """Send a request that changes state. It is repeated only if it arrived during a leader change.
-
-        The new leader continues the work of the previous leader, and the repeated request joins that work.
-        """
-        leader_change: _LeaderChangeInProgress | None = None
-        for attempt in range(self._common.http_client_retry_max + 1):
-            try:
-                return await self._send_write_request_once(method, path, body, timeout)
-            except _LeaderChangeInProgress as error:
-                leader_change = error
-            except ServerRejectedRequest as error:
-                if leader_change is None or error.status != httpx.codes.CONFLICT:
-                    raise
-                raise leader_change from error  # the first attempt succeeded: the next run finds the result
-            if attempt < self._common.http_client_retry_max:
-                await trio.sleep(self._compute_retry_delay(attempt, leader_change.retry_after))
-        assert leader_change is not None, "there is at least one attempt"
-        raise leader_change
-
-    async def _send_write_request_once(
-        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float | None
-    ) -> Any:
-        """Send a request that changes state to the first server that can be reached."""
-        last_error = ""
-        for _ in self._settings.urls:
-            try:
-                response = await self._send_with_token_fallback(
-                    method, path, body, timeout or self._common.certificate_timeout
-                )
-            except httpx.HTTPError as error:
-                last_error = describe_connection_error(self._urls[0], error, self._settings)
-                # With TLS 1.3, a client learns only after sending that the handshake has failed.
-                if isinstance(error, _REQUEST_NOT_SENT_ERRORS) or str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE:
-                    self.switch_to_next_server()
-                    continue
-                raise ServerUnavailable(
-                    f"{method} {path} was sent, but its outcome is unknown (check `acme-manager-client status` "
-                    f"before you repeat the request): {last_error}"
-                ) from error
-            # A renewal that was carried out would be carried out again.
-            retryable_types = (
-                _NO_LEADER_PROBLEMS
-                if path == "/certificate/renew"
-                else (*_NO_LEADER_PROBLEMS, _OUTCOME_UNKNOWN_PROBLEM)
-            )
-            if (
-                response.status_code == httpx.codes.SERVICE_UNAVAILABLE
-                and parse_problem_document(response).get("type") in retryable_types
-            ):
-                self.switch_to_next_server()
-                raise _LeaderChangeInProgress(
-                    f"{method} {path}: {extract_error_message(response)}", parse_retry_after_header(response)
-                )
-            if response.is_error and is_key_rejection_problem(parse_problem_document(response)):
-                raise build_key_refused_error(response, str((body or {}).get("csr", "")))
-            if response.status_code in _RETRYABLE_STATUSES:
-                if parse_problem_document(response).get("type") in _IN_PROGRESS_PROBLEMS:
-                    raise OrderInProgress(f"{method} {path}: {extract_error_message(response)}")
-                is_order_failure = response.status_code == httpx.codes.INTERNAL_SERVER_ERROR
-                error_class = OrderFailed if is_order_failure else ServerUnavailable
-                raise error_class(f"{method} {path}: {extract_error_message(response)}")
-            return None if response.status_code == httpx.codes.NO_CONTENT else self._decode_json_or_raise(response)
-        raise ServerUnavailable(
-            f"no server can be reached for {method} {path} (check the network, and that the ACME Manager server is "
-            f"running): {last_error}"
-        )
-
-    def _decode_json_or_raise(self, response: httpx.Response) -> Any:
-        if response.status_code == httpx.codes.UNAUTHORIZED and self._settings.token_advice:
-            raise ServerRejectedRequest(
-                f"{extract_error_message(response)}; {self._settings.token_advice}", response.status_code
-            )
-        if not response.is_success:
-            raise ServerRejectedRequest(extract_error_message(response), response.status_code)
-        try:
-            return response.json()
-        except ValueError:
-            raise ServerUnavailable(describe_unexpected_response(response)) from None
-
-    def _parse_response_document(self, parse: Callable[[Any], T], document: Any) -> T:
-        try:
-            return parse(document)
-        except (ValueError, LookupError, AttributeError, TypeError) as error:
-            raise ServerUnavailable(
-                f"the answer of {self._urls[0]} can't be read: {error!r}. Check that this URL is the API of an "
-                "ACME Manager server"
-            ) from error
-
-    def _compute_retry_delay(self, attempt: int, retry_after: float | None) -> float:
-        """Return the seconds until the next attempt: `retry_after` or a random backoff, up to the configured limit."""
-        min_delay = self._common.http_client_retry_wait_min
-        max_delay = self._common.http_client_retry_wait_max
-        if retry_after is not None:
-            return min(retry_after, max_delay)
-        return random.uniform(min_delay, max(min_delay, Backoff(min_delay, max_delay).get_delay(attempt)))  # noqa: S311 to spread the load
-
-    def switch_to_next_server(self) -> None:
-        """Send the following requests to the next server."""
-        self._urls.append(self._urls.pop(0))
-        self._server_selector.url = self._urls[0]
-
-    async def _send_with_token_fallback(
-        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float, *, may_stream: bool = False
-    ) -> httpx.Response:
-        """Send a request, and read the response. With `may_stream`, the caller reads and closes an event stream."""
-        while True:
-            token = self.tokens[0]
-            request = self._http_client.build_request(
-                method,
-                self._urls[0].rstrip("/") + path,
-                json=None if body is None else dict(body),
-                headers={"Authorization": f"Bearer {token}"} if token else {},
-                timeout=httpx.Timeout(timeout, connect=CONNECT_TIMEOUT_SECONDS),
-            )
-            if may_stream:
-                request.headers["Accept-Encoding"] = "identity"  # a proxy that compresses also buffers
-            response = await self._http_client.send(request, stream=may_stream)
-            if may_stream and not _is_event_stream(response):
-                async with aclosing(response):
-                    await response.aread()
-            if response.status_code != httpx.codes.UNAUTHORIZED or token == self.tokens[-1]:
-                self.renewal_due = response.headers.get("Token-Renewal") == "due"
-                self.server_time = parse_http_date(response.headers.get("Date", ""))
-                self.list_version = response.headers.get(LIST_VERSION_HEADER, "")
-                cluster_nodes = response.headers.get("Cluster-Nodes")
-                is_server_authenticated = (
-                    response.is_success and self._settings.verifies_tls and response.url.scheme == "https"
-                )
-                if cluster_nodes is not None and is_server_authenticated:
-                    self.node_urls = tuple(
-                        f"{url}/api/v1" for url in cluster_nodes.split(",") if url.startswith("https://")
-                    )
-                return response
-            if token == self.tokens[0]:  # otherwise another task has already moved on to the next token
-                del self.tokens[0]
-
 
 @asynccontextmanager
 async def open_server_client(
@@ -623,10 +397,6 @@ async def open_server_client(
 
     async with (connections or ReusableResource()).open_or_reuse(settings.tls, create_http_client) as client:
         yield ServerClient(settings, common, client, server_selector)
-
-
-def _is_event_stream(response: httpx.Response) -> bool:
-    return response.is_success and response.headers.get("Content-Type", "").startswith(EVENT_STREAM_MEDIA_TYPE)
 
 
 def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:
@@ -695,11 +465,3 @@ def build_request_params(certificate: ConfiguredCertificate | Certificate, **ove
     for name, value in params.items():
         refuse_private_keys(value, name)
     return {name: value for name, value in params.items() if value}
-
-
-class _LeaderChangeInProgress(ServerUnavailable):
-    """The cluster is changing its leader. Repeat the request after `retry_after` seconds; None if not specified."""
-
-    def __init__(self, message: str, retry_after: float | None) -> None:
-        super().__init__(message)
-        self.retry_after = retry_after
