@@ -16,7 +16,10 @@ from acme_manager.admin_cli.commands.certificates import imports as certificate_
 from acme_manager.admin_cli.commands.certificates import order as certificate_order
 from acme_manager.admin_cli.commands.certificates import pause as certificate_pause
 from acme_manager.admin_cli.commands.certificates import rename as certificate_rename
+from acme_manager.admin_cli.commands.certificates import renew as certificate_renew
+from acme_manager.admin_cli.commands.certificates import request as certificate_request
 from acme_manager.admin_cli.commands.certificates import revocation as certificate_revocation
+from acme_manager.admin_cli.commands.certificates import update as certificate_update
 from acme_manager.admin_cli.commands.certificates.lookup import (
     can_dismiss_alert,
     certificate_argument,
@@ -331,12 +334,12 @@ def _print_attempt(attempt: JsonObject) -> None:
 
 
 for _command in (
-    certificate_order.request_certificate,
+    certificate_request.request_certificate,
     certificate_download.download_certificate,
     certificate_download.forget_copy,
-    certificate_order.update_certificate,
+    certificate_update.update_certificate,
     certificate_rename.rename_certificate,
-    certificate_order.renew_certificate,
+    certificate_renew.renew_certificate,
     certificate_pause.pause_renewal,
     certificate_pause.resume_renewal,
     certificate_order.cancel_order,

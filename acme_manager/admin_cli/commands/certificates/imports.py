@@ -16,8 +16,8 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     list_readable_ids,
     select_certificate,
 )
-from acme_manager.admin_cli.commands.certificates.order import check_automation
 from acme_manager.admin_cli.commands.certificates.preflight import choose_issuer
+from acme_manager.admin_cli.commands.certificates.update import check_automation
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,

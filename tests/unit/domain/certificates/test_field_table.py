@@ -7,7 +7,7 @@ import inspect
 import attrs
 
 from acme_manager.admin_cli.commands.certificates.certificate import _print_summary, group
-from acme_manager.admin_cli.commands.certificates.order import _CLEARABLE_SETTINGS
+from acme_manager.admin_cli.commands.certificates.settings import CLEARABLE_SETTINGS
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.domain.certificates.certificate import CERTIFICATE_FIELDS, CertificateParams, FieldChangeEffect
 from acme_manager.domain.cluster import formats
@@ -65,4 +65,4 @@ def test_cli_sets_and_clears_every_optional_setting():
     for name in SETTINGS.keys() - {"domain", "issuer", "key_type", "labels", "name", "renewal_note", "san"}:
         option = name.replace("_", "-")
         assert f"--{option}" in options, "add the setting to _setting_options"
-        assert option in _CLEARABLE_SETTINGS or f"--no-{option}" in negations, "add the setting to _CLEARABLE_SETTINGS"
+        assert option in CLEARABLE_SETTINGS or f"--no-{option}" in negations, "add the setting to CLEARABLE_SETTINGS"

@@ -75,7 +75,7 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
 async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
     get_provider = mock.AsyncMock(return_value=object())
     monkeypatch.setattr("acme_manager.server.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
-    monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.request.can_prompt", lambda: True)
     async with open_site() as site:
         credentials = {"org": DnsCredentials(name="org", provider="pdns", zones=("example.org",))}
         site.configure(dns_credentials=credentials)
@@ -199,7 +199,7 @@ async def test_form_orders_a_name_without_address_only_after_confirmation():
 async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
     async with open_site() as site:
         assert "neither an A nor an AAAA" in await site.run("certificate request script.example.org")
-        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.request.can_prompt", lambda: True)
         assert "neither an A nor an AAAA" in await site.run("certificate request wwww.example.org", 1)
         assert len(site.api.harness.ca.placed) == 1
         await site.run("certificate request wwww.example.org --skip-checks")
@@ -218,7 +218,7 @@ async def test_cli_checks_an_edit_like_a_request(monkeypatch):
         assert '"ok": false' in await site.run(f"{typo} --dry-run --json", 4)
         await site.run(f"certificate update {DOMAIN} --key-type ec384 --dry-run")
         with monkeypatch.context() as patch:
-            patch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
+            patch.setattr("acme_manager.admin_cli.commands.certificates.update.can_prompt", lambda: True)
             assert "--skip-checks" in await site.run(typo, 1)
             assert len(site.api.harness.ca.placed) == 1
             await site.run(f"{typo} --skip-checks")
@@ -252,7 +252,7 @@ async def test_cli_warns_that_zero_renewal_days_is_no_pause():
 async def test_terminal_asks_before_ordering_covered_names(monkeypatch):
     async with open_site() as site:
         await site.request("cli", DOMAIN)
-        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.request.can_prompt", lambda: True)
         monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
         monkeypatch.setattr("click.confirm", lambda *_args, **_options: False)
         assert "canceled" in await site.run(f"certificate request {DOMAIN} --name second", 1)

@@ -141,7 +141,7 @@ async def test_name_follows_the_domain_back_only_after_a_question(monkeypatch):
         undo = f"certificate update {NEW_DOMAIN} --domain {DOMAIN}"
         assert f"certificate rename {NEW_DOMAIN} {DOMAIN}" in await site.run(undo)
         await site.run(f"certificate update {NEW_DOMAIN} --domain {NEW_DOMAIN}")
-        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.update.can_prompt", lambda: True)
         monkeypatch.setattr("click.confirm", lambda _question, default, **_: default)
         await site.run(undo)
         assert site.find(DOMAIN).domain == DOMAIN

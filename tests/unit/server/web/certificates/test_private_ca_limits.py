@@ -91,7 +91,7 @@ async def test_server_certificate_gets_a_lifetime_offer_only_with_a_csr(settings
     ("is_terminal", "options", "ordered_days"), [(True, [], 90), (True, ["--days", "7"], 7), (False, [], 0)]
 )
 async def test_cli_offers_the_maximum_lifetime(monkeypatch, is_terminal, options, ordered_days):
-    monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.order.can_prompt", lambda: is_terminal)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.request.can_prompt", lambda: is_terminal)
     monkeypatch.setattr("click.confirm", mock.Mock(return_value=True))
     async with open_api() as api, serving(api.app) as server:
         add_builtin_issuer(api, restricted=False)
