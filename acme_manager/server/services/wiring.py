@@ -152,6 +152,7 @@ class Services:
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
+    approvals: Approvals
     audit: AuditLog
     audit_subjects: AuditSubjects
     certificate_audit: CertificateAudit
@@ -228,6 +229,7 @@ class _AdministrationServices:
 class _FeatureServices:
     """The optional features."""
 
+    approvals: Approvals
     bulk: BulkServices
     migrations: MigrationServices
     queued_requests: ApprovalRequestQueue
@@ -241,21 +243,28 @@ class _FeatureServices:
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class _MonitoringServices:
-    """Status, backups, alerts and reports, which cover both the core and the features."""
+class _StatusServices:
+    """The state of certificates, hosts, backups and this node, from which alerts follow."""
 
     catalogue: CatalogueServices
     health: HealthServices
     hosts: HostServices
     backups: BackupServices
+    dismissed_steps: DismissedChecklistSteps
+    installation_size: InstallationSize
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class _MonitoringServices:
+    """The certificate list, alerts, notifications and reports, which cover both the core and the features."""
+
+    catalogue: CatalogueServices
     alerts: AlertServices
     compliance: ComplianceReporter
     notifier: Notifier
     receivers: ReceiverStore
     silences: Silences
     silencer: Silencer
-    dismissed_steps: DismissedChecklistSteps
-    installation_size: InstallationSize
 
 
 def make_node_deps(
@@ -340,8 +349,9 @@ def make_services(
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
     discovery = build_discovery_inventory(deps)
     features = _FeatureServices(
+        approvals=approvals,
         bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),
-        queued_requests=_build_approval_queue(deps, core, administration.access),
+        queued_requests=_build_approval_queue(deps, core, administration.access, approvals),
         imports=build_import_services(deps, core, administration.impact.analyzer),
         private_cas=private_cas,
         discovery=discovery,
@@ -361,10 +371,9 @@ def make_services(
         ),
     )
 
-    monitoring = _build_monitoring(
-        deps, core, administration, features, directives, endpoints, acme_clients, storage_health, storage_denial
-    )
-    services = _collect_services(deps, core, administration, features, monitoring, challenges, acme_clients)
+    status = _build_status(deps, core, administration, features, storage_health, storage_denial)
+    monitoring = _build_monitoring(deps, core, administration, features, status, directives, endpoints, acme_clients)
+    services = _collect_services(deps, core, administration, features, status, monitoring, challenges, acme_clients)
     return NodeParts(services=services, leader=core.leader)
 
 
@@ -391,10 +400,11 @@ def _build_administration(
         token_users=core.token_users,
         users=core.offboarded_users,
         restore_reviews=core.restore_reviews,
-        approvals=approvals,
+        remove_approval_requests=approvals.remove_owner_requests,
         acme_clients=acme_clients,
         analyze_revocations=analyze_revocations,
     )
+    deps.tasks.add_subscriptions(approvals.subscribed)
     enrollment = build_host_enrollment(deps, access)
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
     deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
@@ -435,17 +445,14 @@ def _build_administration(
     )
 
 
-def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
+def _build_status(
     deps: NodeDeps,
     core: CoreServices,
     administration: _AdministrationServices,
     features: _FeatureServices,
-    directives: BulkDirectives,
-    endpoints: EndpointRegistry,
-    acme_clients: AcmeClientQueries,
     storage_health: HealthCheck,
     storage_denial: LatestDenial,
-) -> _MonitoringServices:
+) -> _StatusServices:
     evaluator = HostEvaluator(state=deps.state, reports=core.host_reports, plans=core.renewal.plans, clock=deps.clock)
     host_indexes = build_host_indexes(deps, core.host_reports, evaluator)
     catalogue = build_catalogue_services(deps, core, features.discovery, host_indexes, administration.downloads)
@@ -466,26 +473,49 @@ def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source o
     )
     dismissed_steps = DismissedChecklistSteps(deps)
     backups = build_backup_services(deps, health.backup, dismissed_steps, core.audit)
+    installation_size = InstallationSize(deps)
+    deps.tasks.on_leader.add_loops(installation_size.record_forever)
+    return _StatusServices(
+        catalogue=catalogue,
+        health=health,
+        hosts=hosts,
+        backups=backups,
+        dismissed_steps=dismissed_steps,
+        installation_size=installation_size,
+    )
+
+
+def _build_monitoring(
+    deps: NodeDeps,
+    core: CoreServices,
+    administration: _AdministrationServices,
+    features: _FeatureServices,
+    status: _StatusServices,
+    directives: BulkDirectives,
+    endpoints: EndpointRegistry,
+    acme_clients: AcmeClientQueries,
+) -> _MonitoringServices:
     alerts = build_alert_services(
         deps,
-        health,
+        status.health,
         core,
-        catalogue,
-        hosts.catalogue,
+        status.catalogue,
+        status.hosts.catalogue,
         administration.access,
+        features.approvals,
         features.discovery,
         features.tlsa,
         endpoints,
         acme_clients,
         administration.impact,
         administration.downloads,
-        backups.status,
+        status.backups.status,
         directives,
     )
     compliance = ComplianceReporter(
         deps=deps,
         store=core.orders.store,
-        catalogue=catalogue.certificates,
+        catalogue=status.catalogue.certificates,
         discovery=features.discovery,
         audit=core.audit,
         budgets=core.limits.budgets,
@@ -494,21 +524,14 @@ def _build_monitoring(  # noqa: PLR0913, PLR0917 one parameter for each source o
     silences = Silences(deps)
     silencer = Silencer(store=silences, audit=core.audit)
     notifier = build_notifier_and_dispatcher(deps, alerts, core.renewal.plans, core.audit, receivers, silencer)
-    installation_size = InstallationSize(deps)
-    deps.tasks.on_leader.add_loops(installation_size.record_forever)
     return _MonitoringServices(
-        catalogue=catalogue,
-        health=health,
-        hosts=hosts,
-        backups=backups,
+        catalogue=status.catalogue,
         alerts=alerts,
         compliance=compliance,
         notifier=notifier,
         receivers=receivers,
         silences=silences,
         silencer=silencer,
-        dismissed_steps=dismissed_steps,
-        installation_size=installation_size,
     )
 
 
@@ -517,6 +540,7 @@ def _collect_services(
     core: CoreServices,
     administration: _AdministrationServices,
     features: _FeatureServices,
+    status: _StatusServices,
     monitoring: _MonitoringServices,
     challenges: BuiltinHttpSolver,
     acme_clients: AcmeClientQueries,
@@ -526,19 +550,20 @@ def _collect_services(
         access=administration.access,
         activity=core.activity,
         alerts=monitoring.alerts,
-        backups=monitoring.backups,
+        backups=status.backups,
         catalogue=monitoring.catalogue,
         certificates=core.certificates,
         search=features.search,
         endpoints=features.endpoints,
-        health=monitoring.health,
-        hosts=monitoring.hosts,
+        health=status.health,
+        hosts=status.hosts,
         limits=core.limits,
         migrations=features.migrations,
         orders=core.orders,
         renewal=core.renewal,
         revocation=core.revocation,
         acme_clients=acme_clients,
+        approvals=features.approvals,
         audit=core.audit,
         audit_subjects=core.audit_subjects,
         certificate_audit=core.certificate_audit,
@@ -549,6 +574,7 @@ def _collect_services(
             DeclarationChecker,
             deps,
             administration.access,
+            features.approvals,
             core.certificates,
             administration.moves,
             core.limits.rate_limits,
@@ -566,8 +592,8 @@ def _collect_services(
         imports=features.imports,
         metadata_changes=features.bulk.metadata_changes,
         cleanup=administration.cleanup,
-        dismissed_checklist_steps=monitoring.dismissed_steps,
-        installation_size=monitoring.installation_size,
+        dismissed_checklist_steps=status.dismissed_steps,
+        installation_size=status.installation_size,
         preflight=administration.preflight,
         renewal_previewer=administration.renewal_previewer,
         private_cas=features.private_cas,
@@ -660,10 +686,12 @@ def _build_certificate_moves(deps: NodeDeps, core: CoreServices, owners: OwnerDi
     )
 
 
-def _build_approval_queue(deps: NodeDeps, core: CoreServices, access: AccessServices) -> ApprovalRequestQueue:
-    queue = ApprovalRequestQueue(deps, access.approvals, core.certificates.actions, access.sessions, core.audit)
+def _build_approval_queue(
+    deps: NodeDeps, core: CoreServices, access: AccessServices, approvals: Approvals
+) -> ApprovalRequestQueue:
+    queue = ApprovalRequestQueue(deps, approvals, core.certificates.actions, access.sessions, core.audit)
     deps.tasks.on_leader.add_periodic_worker(
-        _APPROVAL_QUEUE_INTERVAL_SECONDS, "approvals", queue.run_once, access.approvals.changed
+        _APPROVAL_QUEUE_INTERVAL_SECONDS, "approvals", queue.run_once, approvals.changed
     )
     return queue
 

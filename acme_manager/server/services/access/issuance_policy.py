@@ -12,7 +12,7 @@ grant for that.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -54,6 +54,9 @@ class ApprovalCheck(Protocol):
 
     def will_need_approval(self, owner: str, issuer: str, name: str, declared_teams: Mapping[str, Team]) -> bool:
         """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
+
+    def get_held_names(self, owner: str, issuer: str, ignored_keys: Collection[str] = ()) -> set[str]:
+        """Return the names that need no approval, because the owner's certificates already have these names."""
 
 
 class TakeoverCheck(Protocol):

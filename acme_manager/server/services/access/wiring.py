@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import attrs
@@ -11,7 +12,6 @@ from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.domain.relations import Relation
 from acme_manager.server.oidc.providers import OidcClientCache
 from acme_manager.server.services.access.api_keys.audit import ApiKeyChangeAuditor
-from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.install_commands import InstallCommands
 from acme_manager.server.services.access.invitations import InvitationStore
@@ -48,7 +48,6 @@ class AccessServices:
 
     owners: OwnerDirectory
     identities: Identities
-    approvals: Approvals
     teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
@@ -78,7 +77,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     token_users: TokenUserLookup,
     users: OffboardedUsers,
     restore_reviews: RestoreReviews,
-    approvals: Approvals,
+    remove_approval_requests: Callable[[str], Awaitable[None]],
     acme_clients: AcmeClientAdministration,
     analyze_revocations: RevocationAnalyzer,
 ) -> AccessServices:
@@ -94,7 +93,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit, analyze_revocations)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
-    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)
+    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts)
     tasks.add_subscriptions(partial(restore_reviews.watch_reviews, sessions.request_key_reload))
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(sessions.run_key_refresh_loop))
     tasks.on_every_node.add_periodic_worker(
@@ -136,13 +135,12 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
         reviewer=reviewer,
         owners=owners,
         identities=teams.identities,
-        approvals=approvals,
         team_deletion=TeamDeletion(
             state=state,
             token_ids_by_team=deps.references.follow(Relation.TOKEN_OF_TEAM),
             teams=teams,
             tokens=tokens,
-            approvals=approvals,
+            remove_approval_requests=remove_approval_requests,
             install_commands=install_commands,
             audit=audit,
         ),

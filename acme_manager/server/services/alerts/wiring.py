@@ -7,6 +7,7 @@ import attrs
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
 from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.alerts.alert import AlertCount
+from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.alerts.alerts import AlertCollector
 from acme_manager.server.services.alerts.health.obstacles import RenewalObstacleTracker
@@ -51,6 +52,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
     catalogue: CatalogueServices,
     hosts: HostCatalogue,
     access: AccessServices,
+    approvals: Approvals,
     discovery: DiscoveryInventory,
     tlsa: TlsaMonitor,
     endpoints: EndpointRegistry,
@@ -99,7 +101,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         discovery=discovery,
         discovered_expiry=catalogue.discovered_expiry,
         node_alerts=NodeAlertExchange(deps.ring),
-        approvals=access.approvals,
+        approvals=approvals,
         operations=operations,
         attempts=core.activity.attempts,
         reports=core.host_reports,

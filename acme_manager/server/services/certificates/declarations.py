@@ -51,7 +51,7 @@ from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
-from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.access.issuance_policy import ApprovalCheck, CertificateAuthorizer
 from acme_manager.server.services.access.tokens.lifetime import check_token_lifetime
 from acme_manager.server.services.access.tokens.update_fields import list_changed_token_fields
 from acme_manager.server.services.access.tokens.validation import normalize_token_params
@@ -106,6 +106,7 @@ class DeclarationChecker:
         self,
         deps: NodeDeps,
         access: AccessServices,
+        approvals: ApprovalCheck,
         certificates: CertificateServices,
         moves: CertificateMoves,
         limits: OrderRateLimiter,
@@ -115,7 +116,7 @@ class DeclarationChecker:
         self._deps = deps
         self._teams = access.teams
         self._owners = access.owners
-        self._approvals = access.approvals
+        self._approvals = approvals
         self._tokens = access.tokens
         self._certificates = certificates.actions
         self._authorization = certificates.authorization

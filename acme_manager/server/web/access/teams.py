@@ -167,7 +167,7 @@ async def show_delete_team_form(viewer: Viewer, form: Form, error: BaseException
         impact=impact,
         team=build_team_response(owner, current_services().access.teams.get_team(owner)),
         tokens=current_services().access.team_deletion.list_team_tokens(owner),
-        approval_count=len(current_services().access.approvals.list_requests(owner)),
+        approval_count=len(current_services().approvals.list_requests(owner)),
         endpoint_count=current_services().endpoints.registry.count_of_owner(owner),
         configured_groups=[entry.group for entry in (oidc.owners if oidc else ()) if entry.owner == owner],
         revoke_tokens=error is None or form.is_checked("revoke_tokens"),

@@ -202,7 +202,7 @@ def _build_health_figure(totals: HealthTotals, level: HealthLevel, severity: Sev
 
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
-    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.access.approvals.is_in_use()):
+    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
         return await _build_approval_figure(viewer)
     totals = await services.hosts.catalogue.count_hosts(viewer.read_access)
     return KeyFigure(

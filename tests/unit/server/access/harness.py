@@ -572,7 +572,7 @@ async def given_approval_request(scene: Scene) -> None:
     """`blog` has requested a certificate for a name that `shop` protects. The request waits for approval."""
     form = {"issuer": "test", "domain": PROTECTED_DOMAIN, "purpose": "checkout"}
     await scene.send(Principal.OTHER_MEMBER, "POST", "/ui/certificate-request", "form", form)
-    (request,) = scene.services.access.approvals.list_requests()
+    (request,) = scene.services.approvals.list_requests()
     scene.values["approval"] = request.id
 
 

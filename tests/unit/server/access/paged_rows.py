@@ -165,7 +165,7 @@ async def add_approval_request(scene: Scene, name: str) -> str:
     requested = Certificate(owner="shop", issuer="test", domain=f"{name}.bank.example")
     with suppress(ApprovalPending):
         async with sending_approval_requests():
-            scene.services.access.approvals.require_approval(requested, requester=scene.plain_token)
+            scene.services.approvals.require_approval(requested, requester=scene.plain_token)
     return name
 
 

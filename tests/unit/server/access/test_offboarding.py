@@ -178,9 +178,9 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
         await site.administrator_creates_token()
         await site.register_account()
         await site.accounts[-1].client.order(PROTECTED_CERTIFICATE["domain"])
-        [request] = site.api.services.access.approvals.list_requests()
-        assert site.api.services.access.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
-        assert not site.api.services.access.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
+        [request] = site.api.services.approvals.list_requests()
+        assert site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
+        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
 
 
 @pytest.mark.parametrize("knows_all_teams", [True, False])

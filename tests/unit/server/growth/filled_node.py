@@ -229,7 +229,7 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
 
 async def _add_approval_request(api: Api, number: int) -> None:
     """Add a pending request of a team, and sometimes an approval for `OWNER`."""
-    approvals = api.services.access.approvals
+    approvals = api.services.approvals
     name = f"www.team{number}.example"
     requester = Token(id="requester", token_hash="", username=OWNER)
     with suppress(ApprovalPending):

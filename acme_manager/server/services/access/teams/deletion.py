@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import attrs
@@ -13,7 +13,6 @@ from acme_manager.common.errors import TokenNotFound
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.install_commands import InstallCommands
 from acme_manager.server.services.access.teams.store import PendingTeamDeletion, TeamStore
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -32,7 +31,7 @@ class TeamDeletion:
     token_ids_by_team: RelationIndex[Token]
     teams: TeamStore
     tokens: Tokens
-    approvals: Approvals
+    remove_approval_requests: Callable[[str], Awaitable[None]]  # by owner
     install_commands: InstallCommands
     audit: AuditLog
 
@@ -85,7 +84,7 @@ class TeamDeletion:
         await self._revoke_tokens(tokens, on_revoked)
 
     async def _remove_team(self, owner: str) -> None:
-        await self.approvals.remove_owner_requests(owner)
+        await self.remove_approval_requests(owner)
         await self.teams.remove_team(owner)
 
     async def _revoke_tokens(self, tokens: Sequence[Token], on_revoked: Callable[[Token], None]) -> None:

@@ -135,7 +135,7 @@ async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new
         )
         with pytest.raises(NameNotAllowed):
             await harness.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
-        assert [request.issuer for request in harness.services.access.approvals.list_requests()] == ["private"]
+        assert [request.issuer for request in harness.services.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
