@@ -127,6 +127,11 @@ def log_config_errors(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
         log.error("invalid configuration", source=source, where=validation_error.where, err=validation_error.message)
 
 
+def format_caller(logger_name: str) -> str:
+    """Return the `caller` of a logger's lines and metrics. Users filter by this value, so a move must not change it."""
+    return logger_name.removeprefix("acme_manager.").removeprefix("server.").removeprefix("common.")
+
+
 def _is_journal_stream(stream: BinaryIO) -> bool:
     """Return whether systemd's journal reads a stream (`JOURNAL_STREAM` in systemd.exec(5))."""
     journal = os.environ.get("JOURNAL_STREAM")
@@ -141,7 +146,7 @@ class _LogLineWriter:
 
     def __init__(self, stream: BinaryIO, name: str = "") -> None:
         self._stream = stream
-        self.caller = name.removeprefix("acme_manager.").removeprefix("server.").removeprefix("common.")
+        self.caller = format_caller(name)
 
     def write(self, line: bytes) -> None:
         with suppress(OSError, ValueError):
