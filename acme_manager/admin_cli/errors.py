@@ -9,7 +9,7 @@ from typing import IO, Any
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.text import escape_control_characters, format_duration
 
 
@@ -35,7 +35,7 @@ class CliError(click.ClickException):
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Print the message and the advice to standard error."""
-        text = adapt_advice_to_terminal("\n".join(filter(None, (f"Error: {self.message}", self.advice))))
+        text = "\n".join(filter(None, (f"Error: {self.message}", self.advice)))
         click.echo(escape_control_characters(text, keep_line_breaks=True), file=file, err=True)
 
 
@@ -120,7 +120,7 @@ class ApiError(CliError):
         if self.problem_type in _ADVICE_BY_PROBLEM_TYPE:
             lines.append(_ADVICE_BY_PROBLEM_TYPE[self.problem_type])
         elif self.problem.get("remedy") and self.status >= 500:
-            lines.append(f"Fix: {self.problem['remedy']}")
+            lines.append(f"Fix: {format_remedy(self.problem)}")
         elif self.problem_type and self.status >= 500 and "issuer_problem" not in self.problem:
             lines.append(f"What to do: {server_url}/problems/{self.problem_type}")
         if self.retry_after_seconds is not None:

@@ -15,7 +15,6 @@ from typing import Any, Literal, NamedTuple, TextIO
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_secret_file, trim_secret, write_file
 from acme_manager.admin_cli.text import escape_control_characters, format_value
@@ -25,7 +24,6 @@ ProgressUpdate = Callable[[str, int, int], None]  # description, completed steps
 Columns = Mapping[str, str | Callable[[Any], object]]  # by heading: a field's name, or a function of the item
 
 _COLOR_BY_SEVERITY: Mapping[str, Color] = {"critical": "red", "warning": "yellow", "ok": "green"}
-_ADVICE_LABELS = frozenset({"Error", "Fix", "Note", "Problem", "Warning"})  # of columns and fields
 _COLUMN_GAP = "  "
 _EMPTY_CELL = "-"
 _MAX_RICH_TABLE_ROWS = 200  # Rich needs about a millisecond for each row
@@ -68,7 +66,7 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, em
 
     On a terminal, cells wrap to fit the window. Otherwise each row is one line, for tools such as grep.
     """
-    cells = [[_format_cell(heading, value) for heading, value in zip(headings, row, strict=True)] for row in rows]
+    cells = [[_format_cell(value) for value in row] for row in rows]
     if not cells:
         if empty:
             print_note(empty)
@@ -119,7 +117,7 @@ def color_by_severity(value: object, severity: str) -> Colored:
 
 def print_fields(fields: Iterable[tuple[str, object]]) -> None:
     """Print one line for each label and value, and leave out empty values."""
-    formatted = [(escape_control_characters(label), *_format_cell(label, value, empty="")) for label, value in fields]
+    formatted = [(escape_control_characters(label), *_format_cell(value, empty="")) for label, value in fields]
     present = [(label, text, color) for label, text, color in formatted if text]
     width = max((len(label) for label, _, _ in present), default=0) + 1
     for label, text, color in present:
@@ -173,9 +171,7 @@ def show_progress(description: str) -> Iterator[ProgressUpdate]:
         yield update
 
 
-def _format_cell(label: str, value: object, empty: str = _EMPTY_CELL) -> tuple[str, Color | None]:
-    if label in _ADVICE_LABELS and isinstance(value, str):
-        value = adapt_advice_to_terminal(value)
+def _format_cell(value: object, empty: str = _EMPTY_CELL) -> tuple[str, Color | None]:
     if isinstance(value, Colored):
         return format_value(value.value) or empty, value.color
     return format_value(value) or empty, None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.output import Colored, Columns, print_items, print_line
 
@@ -21,6 +20,6 @@ def print_findings(findings: Sequence[JsonObject]) -> None:
     print_items(findings, columns)
     for finding in findings:
         if finding.get("remedy"):
-            print_line(f"Fix for {finding['check']}: {adapt_advice_to_terminal(finding['remedy'])}")
+            print_line(f"Fix for {finding['check']}: {finding['remedy']}")
         if finding.get("record"):
             print_line(f"  {finding['record']}")

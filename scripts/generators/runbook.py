@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
+from acme_manager.domain.alerts.advice import AdviceStep, format_advice
 from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.support.markdown_pages import ROOT
 
@@ -103,11 +103,8 @@ def render_runbooks_page() -> str:
 
 def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield _wrap_paragraph(entry.with_files(None).alert_advice)
+    yield _wrap_paragraph(" ".join(map(_render_step, entry.with_files(None).alert_steps)))
     facts = []
-    commands = dict.fromkeys(re.findall("'(acme-manager [^']+)'", adapt_advice_to_terminal(entry.alert_advice)))
-    if commands:
-        facts.append("In a terminal: " + ", ".join(f"`{command}`" for command in commands))
     if entry.heading:
         facts.append(f'Shown as: "{entry.title}"')
     if alerts:
@@ -116,6 +113,12 @@ def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str
     if entry.see:
         facts.append(f"See also: {entry.see}")
     yield "\n".join(_wrap_paragraph(f"- {fact}", indent="  ") for fact in facts)
+
+
+def _render_step(step: AdviceStep) -> str:
+    if step.action and step.command:
+        return f"{step.text} {step.action}, or with `{step.command}`."
+    return format_advice((step,))
 
 
 def _wrap_paragraph(paragraph: str, indent: str = "") -> str:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.address_confirmation import confirm_address_option
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import host_migration
@@ -190,7 +191,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Host", host["name"]),
             ("Owner", format_owner(host["owner"])),
             *merge_status_fields(host, ("Status", _format_state(host))),
-            ("Fix", host["remedy"]),
+            ("Fix", format_remedy(host)),
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),

@@ -35,7 +35,7 @@ _CONTAINER_COMMANDS = (
     ),
     _ContainerCommand("journalctl -u acme-manager -p warning", "docker logs CONTAINER", "kubectl logs POD"),
     _ContainerCommand(
-        "journalctl -u acme-manager -g ([^`]+)", r"docker logs CONTAINER 2>&1 | grep \1", r"kubectl logs POD | grep \1"
+        "journalctl -u acme-manager -g (.+)", r"docker logs CONTAINER 2>&1 | grep \1", r"kubectl logs POD | grep \1"
     ),
     _ContainerCommand(
         "journalctl -u acme-manager-backup",
@@ -48,7 +48,7 @@ _CONTAINER_COMMANDS = (
         "helm upgrade RELEASE CHART --reuse-values --set backup.enabled=true OPTIONS",
     ),
     _ContainerCommand(
-        r"(acme-manager-server (?:storage status|--config-check|--dns\.check)[^`]*)",
+        r"(acme-manager-server (?:storage status|--config-check|--dns\.check).*)",
         r"docker exec CONTAINER \1",
         r"kubectl exec POD -- \1",
     ),
@@ -65,14 +65,15 @@ def is_in_pod() -> bool:
     return KUBERNETES_HOST_VARIABLE in os.environ
 
 
-def adapt_server_commands(advice: str) -> str:
-    """Return the advice with `docker` or `kubectl` commands, if this server runs in a container.
+def adapt_server_command(command: str) -> str:
+    """Return the `docker` or `kubectl` command that does the same, if this server runs in a container.
 
-    Only commands in backticks are replaced. Commands for agents stay, because agents run on other hosts.
+    Commands for agents stay, because agents run on other hosts.
     """
     if not is_in_container():
-        return advice
-    for command in _CONTAINER_COMMANDS:
-        replacement = command.kubernetes if is_in_pod() else command.docker
-        advice = re.sub(f"`{command.pattern}`", f"`{replacement}`", advice)
-    return advice
+        return command
+    for candidate in _CONTAINER_COMMANDS:
+        match = re.fullmatch(candidate.pattern, command)
+        if match:
+            return match.expand(candidate.kubernetes if is_in_pod() else candidate.docker)
+    return command

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem
-from acme_manager.domain.alerts.runbook import find_runbook_entry, render_advice
+from acme_manager.domain.alerts.runbook import find_runbook_entry, select_steps
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
@@ -112,7 +112,7 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
     if fix.read_only_page and not can_fix(reader, first.subject):
         fix = Fix(fix.read_only_page)
     reason = _merge_texts([problem.reason for problem in problems])
-    alert = Alert(key=first.group_key, severity=first.severity, title=first.title, detail=reason)
+    alert = Alert(key=first.group_key, severity=first.severity, title=first.title).with_advice(reason, ())
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
@@ -124,11 +124,13 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
             for_owner=not reader.is_admin,
             defining_files=first.defining_files,
         )
+    detail = _merge_texts([problem.detail for problem in problems])
+    if detail or first.steps:
+        alert = alert.with_advice(detail, first.steps)
     return replace(
         alert,
         severity=first.severity,
         title=first.title or alert.title,
-        detail=_merge_texts([problem.detail for problem in problems]) or alert.detail,
         since=min((problem.since for problem in problems if problem.since), default=None),
         until=first.until,
         page=fix.page,
@@ -156,7 +158,7 @@ def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Ex
     sentences = [
         f"Affected: {names}." if names else "",
         f"Details are missing because of an internal error ({type(error).__name__}). Please report this as a bug.",
-        render_advice(first.code, is_admin=reader.is_admin, defining_files=first.defining_files),
     ]
-    detail = " ".join(filter(None, sentences))
-    return Alert(key=first.group_key, severity=first.severity, title=title, detail=detail, runbook_key=first.code)
+    steps = select_steps(first.code, is_admin=reader.is_admin, defining_files=first.defining_files)
+    alert = Alert(key=first.group_key, severity=first.severity, title=title, runbook_key=first.code)
+    return alert.with_advice(" ".join(filter(None, sentences)), steps)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.text.sentences import split_off_error
 
@@ -19,6 +19,7 @@ class AlertExplanation(msgspec.Struct, frozen=True):
     cause: str
     error: str
     advice: str
+    steps: Steps
 
 
 def get_failing_issuer(alert: Alert) -> str:
@@ -33,18 +34,12 @@ def is_caused_by_issuer(condition: CertificateCondition) -> bool:
 
 def explain_alert(alert: Alert) -> AlertExplanation:
     """Split the text of an alert."""
-    entry = find_runbook_entry(alert.runbook_key)
-    candidates = (entry.alert_advice, entry.user_advice, entry.advice) if entry else ()
-    advice = alert.fixes or next((text for text in candidates if text and alert.detail.endswith(text)), "")
-    for opening in entry.advice_openings if entry else ():
-        _, start, rest = alert.detail.partition(opening)
-        advice = advice or start + rest
-    detail = alert.detail.removesuffix(advice).strip()
-    cause, error = split_off_error(detail)
-    return AlertExplanation(cause, error, advice)
+    cause, error = split_off_error(alert.reason if alert.steps else alert.detail)
+    return AlertExplanation(cause, error, alert.fixes or format_advice(alert.steps), alert.steps)
 
 
 def explain_condition(condition: CertificateCondition, *, is_admin: bool) -> AlertExplanation:
     """Split the text of a condition."""
     cause, error = split_off_error(condition.sentence)
-    return AlertExplanation(cause, error, condition.render_advice(is_admin=is_admin))
+    steps = condition.select_steps(is_admin=is_admin)
+    return AlertExplanation(cause, error, format_advice(steps), steps)

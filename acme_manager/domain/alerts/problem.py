@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
@@ -109,9 +110,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
     reason: str = ""  # precedes the runbook entry's advice
-    defining_files: DefiningFiles = NO_FILES  # selects the runbook entry's `file_advice`
+    defining_files: DefiningFiles = NO_FILES  # for the steps that edit an issuer or DNS credentials
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice
+    steps: Steps = ()  # follow `detail`
 
     group: str = ""  # problems with the same group have the same code and fix, and share an alert and its silence
     facts: ProblemFacts | None = None  # the rule's evidence, for `describe` and for linking causes

@@ -15,13 +15,13 @@ from importlib.resources import files
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.util.service_manager import adapt_server_commands
+from acme_manager.common.util.service_manager import adapt_server_command
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps, format_advice
 
 MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""
 _NAME_PLACEHOLDER = "…"
-_ISSUER_FILE = "ISSUER_FILE"
-_DNS_FILE = "DNS_FILE"
+_FILE_CONDITIONS = {"issuer": "config.yml defines the issuer", "dns_credentials": "a file defines the credentials"}
 
 
 class DefiningFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,25 +38,55 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The advice for one kind of alert or failure."""
 
     title: str  # of the alert, with placeholders for names
-    advice: str  # for administrators, or for everybody if there is no `user_advice`
-    file_advice: str = ""  # replaces `advice` if a file defines the object; contains ISSUER_FILE or DNS_FILE
+    _advice: str | Steps = msgspec.field(name="advice")
+    _user_advice: str | Steps = msgspec.field(name="user_advice", default="")
     summary: str = ""  # the first sentence of an alert whose reason is a raw error
     argument: str = ""  # a word in the advice's commands, which an alert replaces with the first name in its title
-    user_advice: str = ""  # for users who can't fix the cause themselves
+    includes_retry: bool = False  # the advice says when to repeat a failed request
     omits_who_can_fix: bool = False  # `user_advice` does not say who can fix the cause
     clears: str = ""  # when the alert disappears, if that takes more than a few seconds after the fix
     heading: str = ""  # on the troubleshooting page; the title by default
     see: str = ""  # a Markdown link to further reading, for the troubleshooting page
 
     @property
-    def alert_advice(self) -> str:
+    def steps(self) -> Steps:
+        """The advice for administrators, or for everybody if there are no `user_steps`."""
+        return _convert_to_steps(self._advice)
+
+    @property
+    def user_steps(self) -> Steps:
+        """The advice for users who can't fix the cause themselves."""
+        return _convert_to_steps(self._user_advice)
+
+    @property
+    def alert_steps(self) -> Steps:
         """The advice in an active alert, followed by when the alert clears."""
-        return f"{self.advice} {self.clears}".rstrip()
+        return self.steps + build_text_steps(self.clears)
+
+    @property
+    def combined_steps(self) -> Steps:
+        """The advice for a reader who may be a user or an administrator."""
+        return (*self.user_steps, AdviceStep("For administrators:"), *self.steps) if self.user_steps else self.steps
+
+    @property
+    def advice(self) -> str:
+        """`steps` as a paragraph."""
+        return format_advice(self.steps)
+
+    @property
+    def user_advice(self) -> str:
+        """`user_steps` as a paragraph."""
+        return format_advice(self.user_steps)
+
+    @property
+    def alert_advice(self) -> str:
+        """`alert_steps` as a paragraph."""
+        return format_advice(self.alert_steps)
 
     @property
     def combined_advice(self) -> str:
-        """The advice for a reader who may be a user or an administrator."""
-        return f"{self.user_advice} For administrators: {self.advice}" if self.user_advice else self.advice
+        """`combined_steps` as a paragraph."""
+        return format_advice(self.combined_steps)
 
     @property
     def anchor(self) -> str:
@@ -69,29 +99,28 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """The number of names in the title."""
         return self.title.count(_NAME_PLACEHOLDER)
 
-    @property
-    def advice_openings(self) -> Sequence[str]:
-        """The start of each advice that has placeholders, up to the first placeholder."""
-        placeholder = re.compile("|".join(filter(None, (_ISSUER_FILE, _DNS_FILE, self.argument))))
-        return [placeholder.split(text)[0] for text in (self.advice, self.file_advice) if placeholder.search(text)]
-
     def with_files(self, defining_files: DefiningFiles | None) -> RunbookEntry:
         """Return the entry whose advice fits where the object is defined. None means that the object is unknown."""
-        if not self.file_advice:
+        kind = next((step.edits for step in self.steps if step.edits), None)
+        if kind is None:
             return self
-        is_about_issuer = _ISSUER_FILE in self.file_advice
         if defining_files is None:
-            condition = "config.yml defines the issuer" if is_about_issuer else "a file defines the credentials"
-            return replace(self, advice=f"{self.advice} If {condition}, make the change in that file instead.")
-        file = defining_files.issuer if is_about_issuer else defining_files.dns_credentials
+            note = AdviceStep(f"If {_FILE_CONDITIONS[kind]}, make the change in that file instead.")
+            return replace(self, _advice=(*self.steps, note))
+        file = defining_files.issuer if kind == "issuer" else defining_files.dns_credentials
         if not file:
             return self
-        return replace(self, advice=self.file_advice.replace(_ISSUER_FILE if is_about_issuer else _DNS_FILE, file))
+        steps = (replace(step, action=f"in {file}", command="") if step.edits else step for step in self.steps)
+        return replace(self, _advice=tuple(steps))
 
     def format_title(self, *names: str) -> str:
         """Return the title, with the names in place of its placeholders. Surplus names are ignored."""
         first, *rest = self.title.split(_NAME_PLACEHOLDER)
         return first + "".join(name + text for name, text in zip(names, rest, strict=False))
+
+
+def _convert_to_steps(advice: str | Steps) -> Steps:
+    return build_text_steps(advice) if isinstance(advice, str) else advice
 
 
 class RunbookSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -109,7 +138,15 @@ class _RunbookFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def load_runbook_sections() -> Sequence[RunbookSection]:
     """Return the sections in the order of the troubleshooting page, with the commands for this installation."""
     content = files(__package__).joinpath("runbook.toml").read_text(encoding="utf-8")
-    return msgspec.toml.decode(adapt_server_commands(content), type=_RunbookFile).sections
+    return [
+        replace(section, entries={key: _adapt_commands(entry) for key, entry in section.entries.items()})
+        for section in msgspec.toml.decode(content, type=_RunbookFile).sections
+    ]
+
+
+def _adapt_commands(entry: RunbookEntry) -> RunbookEntry:
+    steps = tuple(replace(step, command=adapt_server_command(step.command)) for step in entry.steps)
+    return replace(entry, _advice=steps)
 
 
 @cache
@@ -135,19 +172,19 @@ def get_runbook_entry(key: str) -> RunbookEntry:
     return entry
 
 
-def render_advice(
-    key: str, *, is_admin: bool, specific_advice: str = "", defining_files: DefiningFiles = NO_FILES
-) -> str:
+def select_steps(
+    key: str, *, is_admin: bool, specific_steps: Steps = (), defining_files: DefiningFiles = NO_FILES
+) -> Steps:
     """Return what one reader should do about a problem with this runbook key, which may be empty or unknown.
 
-    `specific_advice` replaces the entry's general advice for readers who can fix the problem.
+    `specific_steps` replace the entry's general advice for readers who can fix the problem.
     """
     entry = find_runbook_entry(key)
     if entry is None:
-        return specific_advice
-    if entry.user_advice and not is_admin:
-        return entry.user_advice
-    return specific_advice or entry.with_files(defining_files).alert_advice
+        return specific_steps
+    if entry.user_steps and not is_admin:
+        return entry.user_steps
+    return specific_steps or entry.with_files(defining_files).alert_steps
 
 
 def build_runbook_link(key: str) -> str:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from acme_manager.domain.alerts.advice import fill_argument
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, get_runbook_entry, render_advice
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, get_runbook_entry, select_steps
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
 
@@ -29,15 +30,9 @@ def build_runbook_alert(
     cause = format_as_sentence(reason)
     if cause and entry.summary:
         cause = append_error(entry.summary, cause)
-    advice = render_advice(runbook_key, is_admin=not for_owner, defining_files=defining_files)
+    steps = select_steps(runbook_key, is_admin=not for_owner, defining_files=defining_files)
     if entry.argument and names:
-        advice = advice.replace(entry.argument, names[0])
-    detail = f"{cause} {advice}".strip()
-    return Alert(
-        key=key,
-        severity=severity,
-        title=entry.format_title(*names),
-        detail=detail,
-        runbook_key=runbook_key,
-        **alert_fields,
-    )
+        steps = fill_argument(steps, entry.argument, names[0])
+    title = entry.format_title(*names)
+    alert = Alert(key=key, severity=severity, title=title, runbook_key=runbook_key, **alert_fields)
+    return alert.with_advice(cause, steps)

@@ -13,7 +13,8 @@ from typing import Any
 
 import msgspec
 
-from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, build_runbook_link, render_advice
+from acme_manager.domain.alerts.advised import AdvisedRecord
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.domain.deployments.assumed import ClientActivity, DownloadStatus
@@ -166,15 +167,13 @@ def compute_urgency_rank(severity: Severity, code: ConditionCode) -> int:
     return _URGENCY_RANKS[severity, code]
 
 
-class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class CertificateCondition(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     """The condition of one certificate. It does not change before `until`, unless its inputs do."""
 
     code: ConditionCode
     severity: Severity = msgspec.field(name="tone")
     sentence: str
     remedy: ConditionRemedy = ConditionRemedy.NONE
-    advice: str = ""  # a sentence with the recommended action
-    runbook_key: str = ""  # of the runbook entry with that advice, if there is one
     cause: str = ""  # of a failure (domain/orders/causes.py)
     cure: str = ""
     error: str = ""  # of the last failure, which `sentence` quotes
@@ -191,15 +190,6 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def urgency(self) -> int:
         """The sort key; see `compute_urgency_rank`."""
         return compute_urgency_rank(self.severity, self.code)
-
-    @property
-    def runbook_link(self) -> str:
-        """The URL of the condition's troubleshooting entry, relative to `/ui/`; empty if there is none."""
-        return build_runbook_link(self.runbook_key)
-
-    def render_advice(self, *, is_admin: bool) -> str:
-        """Return the advice for one reader. `advice` assumes that the reader may fix the cause."""
-        return render_advice(self.runbook_key, is_admin=is_admin, specific_advice=self.advice)
 
 
 class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from acme_manager.common.errors import LEADER_LOG_HINT
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.deployments.assumed import ClientActivity
@@ -27,7 +28,7 @@ from acme_manager.domain.health.condition import (
     ConditionRemedy,
     IssuanceAttempt,
 )
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
@@ -77,13 +78,13 @@ def evaluate_failed_request(
         sentence = f"The last request failed: {LEADER_LOG_HINT}"
         if attempt.error:
             sentence = _describe_failure("The last request failed.", runbook_key, attempt.issuer, attempt.error)
-        advice = _get_failed_request_advice(runbook_key, defining_files)
+        steps = _get_failed_request_steps(runbook_key, defining_files)
     elif attempt.reason == REVOKE_AND_DELETE_REASON:
         sentence = "The last request failed: the revocation was interrupted because a node stopped"
-        advice = "Revoke and delete the certificate again."
+        steps = build_text_steps("Revoke and delete the certificate again.")
     else:
         sentence = "The last request failed: it was interrupted because a node stopped"
-        advice = "Request the certificate again."
+        steps = build_text_steps("Request the certificate again.")
     return CertificateCondition(
         code=ConditionCode.REQUEST_FAILED,
         severity=Severity.WARN,
@@ -91,7 +92,7 @@ def evaluate_failed_request(
         remedy=ConditionRemedy.DNS
         if _get_remedy_for_cause(attempt.cause) is ConditionRemedy.DNS
         else ConditionRemedy.CHANGE,
-        advice=advice,
+        steps=steps,
         runbook_key=runbook_key,
         cause=attempt.cause,
         error=attempt.error,
@@ -112,15 +113,13 @@ def _choose_runbook_key(specific_key: str, cause: str) -> str:
     return next((key for key in (specific_key, cause) if key in load_runbook_entries()), "")
 
 
-def _get_failed_request_advice(runbook_key: str, defining_files: DefiningFiles) -> str:
+def _get_failed_request_steps(runbook_key: str, defining_files: DefiningFiles) -> Steps:
     """Return the advice for a failed request, which is not retried automatically."""
     entry = load_runbook_entries().get(runbook_key)
     if entry is None:
-        return "Try again."
+        return build_text_steps("Try again.")
     entry = entry.with_files(defining_files)
-    if "try again" in entry.advice.lower():
-        return entry.advice
-    return f"{entry.advice} Then try again."
+    return entry.steps if entry.includes_retry else (*entry.steps, AdviceStep("Then try again."))
 
 
 def _get_remedy_for_cause(cause: str) -> ConditionRemedy:
@@ -167,10 +166,10 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     renewal = inputs.renewal
     if not renewal.error:
         return None
-    advice = _RENEW_NOW_ADVICE
+    steps = build_text_steps(_RENEW_NOW_ADVICE)
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
-        advice = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).advice
+        steps = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).steps
     summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
@@ -178,7 +177,7 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=_describe_failure(f"{rate_limit_note}{summary}.", runbook_key, inputs.issuer, renewal.error),
         remedy=_get_remedy_for_cause(renewal.cause),
-        advice=advice,
+        steps=steps,
         runbook_key=runbook_key,
         cause=renewal.cause,
         cure=renewal.cure,
@@ -197,7 +196,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
         severity=Severity.BAD if due or inputs.disclosed else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
-        advice=load_runbook_entries()["no_issuer"].with_files(inputs.defining_files).advice,
+        steps=load_runbook_entries()["no_issuer"].with_files(inputs.defining_files).steps,
         runbook_key="no_issuer",
     )
 
@@ -213,7 +212,7 @@ def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCon
         severity=Severity.BAD if is_due else Severity.WARN,
         sentence=append_error(UNRENEWABLE_SENTENCE, blocker.reason),
         remedy=ConditionRemedy.ISSUER if inputs.has_acme_client and remedy is ConditionRemedy.CHANGE else remedy,
-        advice=load_runbook_entries()[runbook_key].with_files(inputs.defining_files).advice,
+        steps=load_runbook_entries()[runbook_key].with_files(inputs.defining_files).steps,
         runbook_key=runbook_key,
     )
 
@@ -267,7 +266,7 @@ def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> Certificat
         severity=Severity.BAD,
         sentence=f"Clients reject the certificate, because {inputs.renewal.defect}.",
         remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
-        advice=load_runbook_entries()["untrusted"].advice,
+        steps=load_runbook_entries()["untrusted"].steps,
         runbook_key="untrusted",
         is_outage=True,
     )
@@ -285,19 +284,21 @@ def _build_new_key_required_condition(
     code: ConditionCode, sentence: str, inputs: ConditionInputs
 ) -> CertificateCondition:
     remedy = ConditionRemedy.RENEW
-    advice = load_runbook_entries()["disclosed"].advice
+    steps = load_runbook_entries()["disclosed"].steps
     if inputs.has_acme_client:
         remedy = ConditionRemedy.HOSTS
-        advice = (
+        steps = build_text_steps(
             "Make the ACME client order a new certificate with a new key, or delete the certificate if it is unused."
         )
     elif inputs.is_renewed_manually:
-        advice = "Choose Replace key, import a certificate for a new CSR, and revoke the old certificate at its CA."
+        steps = build_text_steps(
+            "Choose Replace key, import a certificate for a new CSR, and revoke the old certificate at its CA."
+        )
     elif inputs.host_key:
         remedy = ConditionRemedy.CHANGE
-        advice = _NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE
+        steps = build_text_steps(_NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE)
     return CertificateCondition(
-        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed"
+        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, steps=steps, runbook_key="disclosed"
     )
 
 
@@ -308,24 +309,28 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
     has_expired = now >= inputs.validity.end
     deadline = "now" if has_expired else f"by {format_utc_time(inputs.validity.end)}"
     sentence = f"The imported certificate must be renewed manually {deadline}."
-    advice = load_runbook_entries()["manual renewal"].advice
+    steps = load_runbook_entries()["manual renewal"].steps
     if inputs.awaits_revocation:
         sentence = f"The imported certificate must be revoked manually ({plan.reason})."
-        advice = "Revoke the certificate at its CA, and delete the certificate here. Then import any replacement."
+        steps = build_text_steps(
+            "Revoke the certificate at its CA, and delete the certificate here. Then import any replacement."
+        )
     elif plan.code == "forced":
         sentence = f"The imported certificate must be replaced manually ({plan.reason})."
-        advice = f"{advice} Revoke the old certificate at its CA."
+        steps += build_text_steps("Revoke the old certificate at its CA.")
     elif inputs.expires_with_ca:
         if not has_expired:
             sentence = f"{sentence} That date is the expiry of its CA certificate."
-        advice = f"{advice} If the CA has renewed its own certificate, import this certificate with the new chain."
+        steps += build_text_steps(
+            "If the CA has renewed its own certificate, import this certificate with the new chain."
+        )
     if inputs.renewal_note:
-        advice = f"{advice} Renewal note: {inputs.renewal_note}"
+        steps += build_text_steps(f"Renewal note: {inputs.renewal_note}")
     return CertificateCondition(
         code=ConditionCode.MANUAL_RENEWAL,
         severity=Severity.BAD if plan.code == "forced" else _compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
-        advice=advice,
+        steps=steps,
         runbook_key="manual renewal",
         outage_at=inputs.validity.end,
         needs_replacement=plan.code == "forced",
@@ -364,19 +369,19 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
             severity=Severity.WARN,
             sentence=_UNUSED_SENTENCE,
             remedy=ConditionRemedy.HOSTS,
-            advice=load_runbook_entries()["unused by client"].advice,
+            steps=load_runbook_entries()["unused by client"].steps,
             runbook_key="unused by client",
             may_be_unused=True,
         )
     sentence = "The renewal window has passed, but the certificate has not been renewed."
     remedy = ConditionRemedy.RENEW
-    advice = "Renew the certificate now. Then look for a failing worker on the Cluster page."
+    steps = _OVERDUE_STEPS
     if inputs.has_acme_client:
         sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
         remedy = ConditionRemedy.HOSTS
-        advice = load_runbook_entries()["client"].advice
+        steps = load_runbook_entries()["client"].steps
         if inputs.attempt is not None and inputs.attempt.error:
-            advice = append_error(f"{advice} The client's last order failed.", inputs.attempt.error)
+            steps += build_text_steps(append_error("The client's last order failed.", inputs.attempt.error))
     runbook_key = "client" if inputs.has_acme_client else "late"
     is_uncertain = inputs.client_activity is ClientActivity.UNKNOWN and not inputs.has_evidence_of_use
     return CertificateCondition(
@@ -384,7 +389,7 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
         severity=Severity.WARN if is_uncertain else Severity.BAD,
         sentence=sentence,
         remedy=remedy,
-        advice=advice,
+        steps=steps,
         runbook_key=runbook_key,
     )
 
@@ -426,7 +431,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         severity=inputs.compute_outdated_host_severity(now),
         sentence=" ".join(filter(None, sentences)),
         remedy=ConditionRemedy.HOSTS,
-        advice=get_deployment_advice(overdue),
+        steps=get_deployment_steps(overdue),
         runbook_key=next(status.value for status in HostDeploymentStatus if status in overdue),
     )
 
@@ -453,23 +458,27 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"
     if condition is None or not is_failed_edit or inputs.has_acme_client:
         return condition
-    advice = "The edit was not applied. Edit the certificate again, or dismiss the alert to keep the current settings."
-    return replace(condition, advice=f"{advice} {condition.advice}" if condition.runbook_key else advice)
+    steps = build_text_steps(
+        "The edit was not applied. Edit the certificate again, or dismiss the alert to keep the current settings."
+    )
+    return replace(condition, steps=steps + condition.steps if condition.runbook_key else steps)
 
 
 def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     if not inputs.hold_reason or inputs.is_renewed_manually:
         return None
     sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
-    advice = load_runbook_entries()["held"].advice
+    steps = load_runbook_entries()["held"].steps
     if inputs.has_acme_client and not inputs.awaits_revocation:  # the operation waits for the client
-        advice = "Make the ACME client renew now with a new key, for example with `certbot renew --force-renewal`."
+        steps = build_text_steps(
+            "Make the ACME client renew now with a new key, for example with `certbot renew --force-renewal`."
+        )
     return CertificateCondition(
         code=ConditionCode.HELD,
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         remedy=ConditionRemedy.OPERATION,
-        advice=advice,
+        steps=steps,
         runbook_key="held",
     )
 
@@ -484,7 +493,7 @@ def _check_expiring_while_paused(inputs: ConditionInputs, now: datetime) -> Cert
         code=ConditionCode.PAUSED,
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
-        advice=load_runbook_entries()["renewal paused"].advice,
+        steps=load_runbook_entries()["renewal paused"].steps,
         runbook_key="renewal paused",
     )
 
@@ -603,6 +612,10 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _build_healthy_condition,
 )
 
+_OVERDUE_STEPS: Steps = (
+    AdviceStep("Renew the certificate now."),
+    AdviceStep("Then look for a failing worker", "on the Cluster page", "acme-manager cluster show"),
+)
 _REMOVED_CONDITION = CertificateCondition(
     code=ConditionCode.REMOVED,
     severity=Severity.WARN,

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.alerts.runbook import build_runbook_link, render_advice
+from acme_manager.domain.alerts.advised import AdvisedRecord
 from acme_manager.domain.alerts.severity import Severity
 
 IMMINENT_OUTAGE_PERIOD = timedelta(days=1)
@@ -47,7 +47,7 @@ _LEVEL_BADGES: Mapping[HealthLevel, tuple[Severity, str]] = {
 PROBLEM_LEVELS = (HealthLevel.OUTAGE, HealthLevel.AT_RISK)
 
 
-class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class HealthReason(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     """A problem that affects clients, or will affect them.
 
     - `code`: identifies the kind of problem in the API and in filters.
@@ -61,23 +61,12 @@ class HealthReason(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     code: str
     message: str
-    advice: str = ""
-    runbook_key: str = ""
     outage_at: datetime | None = None
     is_outage: bool = False
     host: str = ""
     alert_key: str = ""
     label: str = ""
     is_critical: bool = False
-
-    @property
-    def runbook_link(self) -> str:
-        """The URL of the troubleshooting entry, relative to `/ui/`; empty if there is none."""
-        return build_runbook_link(self.runbook_key)
-
-    def render_advice(self, *, is_admin: bool) -> str:
-        """Return the advice for one reader. `advice` assumes that the reader may fix the cause."""
-        return render_advice(self.runbook_key, is_admin=is_admin, specific_advice=self.advice)
 
     def get_outage_start(self, unix_now: float) -> float:
         """Return the Unix time of the outage: the present if its start is unknown, and infinity without an outage."""

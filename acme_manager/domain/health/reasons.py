@@ -122,6 +122,7 @@ def list_certificate_reasons(
             code=condition.code,
             message=condition.sentence,
             advice=condition.advice,
+            steps=condition.steps,
             runbook_key=condition.runbook_key,
             outage_at=outage_at if lasts_until_expiry else condition.outage_at,
             is_outage=condition.is_outage,
@@ -152,7 +153,7 @@ def _build_download_reason(download: DownloadStatus) -> HealthReason:
     return HealthReason(
         code=ReasonCode.COPY_OUTDATED,
         message=f"A downloaded copy has an earlier version, which {download.describe_version()}.",
-        advice=get_runbook_entry(download.runbook_key).advice,
+        steps=get_runbook_entry(download.runbook_key).steps,
         runbook_key=download.runbook_key,
         label=download.state.value,
     )
@@ -172,7 +173,7 @@ def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
     return HealthReason(
         code=ReasonCode.CHAIN_NOT_SERVED,
         message=f"The certificate is served without its intermediate CA certificate by {names}.",
-        advice=get_runbook_entry("missing chain").advice,
+        steps=get_runbook_entry("missing chain").steps,
         runbook_key="missing chain",
         is_outage=True,
         host=hosts[0],

@@ -13,6 +13,7 @@ from cattrs import Converter
 from cattrs.gen import make_dict_unstructure_fn
 
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
@@ -561,10 +562,11 @@ _OUTDATED_STATUSES = {HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SER
 _PROBLEM_STATUSES = {*_OUTDATED_STATUSES, HostDeploymentStatus.NOT_SERVED}
 
 
-def get_deployment_advice(statuses: Collection[HostDeploymentStatus]) -> str:
+def get_deployment_steps(statuses: Collection[HostDeploymentStatus]) -> Steps:
     """Return the runbook advice for hosts with these deployment statuses."""
-    return " ".join(
-        load_runbook_entries()[status].advice
+    return tuple(
+        step
         for status in HostDeploymentStatus
         if status.needs_attention and status in statuses
+        for step in load_runbook_entries()[status].steps
     )

@@ -8,6 +8,7 @@ from datetime import datetime
 
 import msgspec
 
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.health.health import Health, HealthLevel
@@ -120,6 +121,7 @@ class HealthReasonResponse(msgspec.Struct, frozen=True, kw_only=True):
     code: str
     message: str
     remedy: str
+    steps: Steps
     outage_at: str | None
     host: str
 
@@ -149,6 +151,7 @@ def build_health_response(health: Health, *, is_admin: bool) -> HealthResponse:
                 code=reason.code,
                 message=reason.message,
                 remedy=reason.render_advice(is_admin=is_admin),
+                steps=reason.select_steps(is_admin=is_admin),
                 outage_at=format_optional_time(reason.outage_at),
                 host=reason.host,
             )

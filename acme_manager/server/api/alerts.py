@@ -14,6 +14,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import FixStep
@@ -86,7 +87,7 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `id`: stays the same for as long as the alert has the same cause.
     - `cause`, `error`: `detail` in plain words, and the raw error if `cause` leaves it out.
-    - `remedy`: the recommended action; empty if `detail` contains it.
+    - `remedy`, `steps`: the recommended action, as a text and as data; empty if `detail` contains it.
     - `until`: when the alert ends automatically.
     - `outage_at`: when TLS clients will see an error unless the cause is fixed.
     - `outage_confirmed`: the outage has begun, and a host or a probe reports that the certificate is in use.
@@ -106,6 +107,7 @@ class AlertResponse(msgspec.Struct, frozen=True, kw_only=True):
     cause: str
     error: str
     remedy: str
+    steps: Steps
     since: str | None
     until: str | None
     outage_at: str | None
@@ -258,6 +260,7 @@ async def _build_response(
         cause=explanation.cause,
         error=explanation.error,
         remedy=explanation.advice,
+        steps=explanation.steps,
         since=format_optional_time(summary.since),
         until=format_optional_time(summary.until),
         outage_at=format_optional_time(alert.outage_at),

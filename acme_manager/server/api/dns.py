@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.dns import DnsTestResult, JsonObject, run_dns_provider_test, summarize_dns_setup
@@ -112,6 +113,7 @@ class DnsProblemResponse(msgspec.Struct, frozen=True, kw_only=True):
     severity: SeverityLevel
     detail: str
     remedy: str
+    steps: Steps
     next_attempt_at: str | None
     certificates: list[CertificateReference]
 
@@ -223,6 +225,7 @@ def _convert_problem(group: CertificateCaseGroup, *, is_admin: bool) -> DnsProbl
         severity=SEVERITY_LEVELS[group.condition.severity],
         detail=group.condition.sentence,
         remedy=group.condition.render_advice(is_admin=is_admin),
+        steps=group.condition.select_steps(is_admin=is_admin),
         next_attempt_at=format_optional_time(group.next_try),
         certificates=[build_certificate_reference(case.id) for case in group.cases],
     )

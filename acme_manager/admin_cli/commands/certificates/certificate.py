@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificates import deleted as certificate_deleted
@@ -23,6 +24,7 @@ from acme_manager.admin_cli.commands.certificates import update as certificate_u
 from acme_manager.admin_cli.commands.certificates.lookup import (
     can_dismiss_alert,
     certificate_argument,
+    complete_certificate_command,
     find_certificate_or_order,
     format_certificate_command,
 )
@@ -283,11 +285,8 @@ def _print_summary(details: JsonObject) -> None:
                 ("Status", color_by_severity(details["status_label"], details["severity"])),
             ),
             ("Message", details["message"]),
-            ("Fix", adapt_advice_to_terminal(details["remedy"], format_certificate_command("csr", details["id"]))),
-            *(
-                ("Reason", adapt_advice_to_terminal(f"{reason['message']} {reason['remedy']}".strip()))
-                for reason in other_reasons
-            ),
+            ("Fix", format_remedy(details, complete_command=partial(complete_certificate_command, details["id"]))),
+            *(("Reason", f"{reason['message']} {format_remedy(reason)}".strip()) for reason in other_reasons),
             *(("Warning", warning) for warning in details.get("warnings", ())),
             ("Deployment", _describe_deployment_progress(details)),
             ("Issuer", _describe_issuer(details)),

@@ -84,6 +84,15 @@ def format_certificate_command(verb: str, certificate_id: str, *options: str) ->
     return format_command("certificate", verb, format_id(certificate_id), *options)
 
 
+def complete_certificate_command(certificate_id: str, command: str) -> str:
+    """Return the command of an advice step, with this certificate if the command acts on a certificate."""
+    match command.split():
+        case ["acme-manager", "certificate", verb, "CERTIFICATE", *options]:
+            return format_certificate_command(verb, certificate_id, *options)
+        case _:
+            return command
+
+
 def select_certificate(
     candidate_ids: Iterable[str], certificate: str, owner: str | None = None, issuer: str | None = None
 ) -> CertificateRef | None:

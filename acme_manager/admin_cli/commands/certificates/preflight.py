@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
@@ -77,7 +76,7 @@ def warn_about_risks(report: JsonObject) -> None:
     """Print each risk of a report, with its fix."""
     for risk in report.get("risks", ()):
         print_note(f"Warning: {risk['detail']}", "yellow")
-        print_note(f"Fix: {adapt_advice_to_terminal(risk['remedy'])}")
+        print_note(f"Fix: {risk['remedy']}")
 
 
 def print_notes_and_warnings(prepared: JsonObject) -> None:
@@ -91,7 +90,7 @@ def print_notes_and_warnings(prepared: JsonObject) -> None:
 def report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:
     """Warn about failed checks, or with `stop`, raise CliError."""
     if blockers and stop:
-        fixes = [f"Fix: {adapt_advice_to_terminal(blocker['remedy'])}" for blocker in blockers if blocker.get("remedy")]
+        fixes = [f"Fix: {blocker['remedy']}" for blocker in blockers if blocker.get("remedy")]
         raise CliError(
             "\n".join(blocker["detail"] for blocker in blockers),
             "\n".join([*fixes, "Nothing was ordered. To order anyway, add --skip-checks."]),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.client import build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.issuers import dns_credentials
@@ -53,7 +54,7 @@ def show_setup(session: Session, words: tuple[str, ...]) -> None:
     print_section("Credentials", setup["credentials"], {"Name": "name", "Provider": "provider", "Zones": "zones"})
     print_section("Providers", providers, {"Name": "name", "Ready": "ready", "Description": "summary"})
     print_section("Plugins", setup["plugins"], {"Name": "name", "Type": "type", "Missing": "missing_variables"})
-    print_section("Problems", setup["problems"], {"Problem": "detail", "Fix": "remedy"})
+    print_section("Problems", setup["problems"], {"Problem": "detail", "Fix": format_remedy})
 
 
 @group.command(

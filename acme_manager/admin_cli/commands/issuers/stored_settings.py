@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, request_impacts
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
@@ -29,7 +28,7 @@ def request_test(session: Session, name: str, path: str, body: JsonObject | None
 
 def print_test_result(session: Session, result: JsonObject, document: JsonObject | None = None) -> int:
     """Print the steps and the outcome of a test, and return the exit code. `document` replaces the JSON output."""
-    outcome = "The test passed." if result["ok"] else f"The test failed: {adapt_advice_to_terminal(result['error'])}"
+    outcome = "The test passed." if result["ok"] else f"The test failed: {result['error']}"
     if result["ok"] and document and document.get("warning"):
         summary = "Renewals are at risk." if "impact" in document else "The settings were only partly tested."
         outcome = f"{summary} {document['warning']}"

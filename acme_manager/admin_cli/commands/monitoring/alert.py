@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import shlex
+from functools import partial
 from urllib.parse import parse_qsl, urlsplit
 
 import click
 
-from acme_manager.admin_cli.advice import adapt_advice_to_terminal
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef, format_certificate_command
+from acme_manager.admin_cli.commands.certificates.lookup import (
+    CertificateRef,
+    complete_certificate_command,
+    format_certificate_command,
+)
 from acme_manager.admin_cli.durations import Duration
 from acme_manager.admin_cli.errors import CliError
 from acme_manager.admin_cli.object_names import format_id, format_owner
@@ -21,6 +26,7 @@ from acme_manager.admin_cli.text import format_command, format_count, format_rel
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 _MAX_SUMMARIZED_CERTIFICATES = 3
+_STEP_SEPARATOR = "\n" + " " * len("Fix: ")
 _SERVER_CERTIFICATE = CertificateRef("acme-server", name="api.tls")
 _COLUMNS: Columns = {
     "ID": "id",
@@ -57,10 +63,10 @@ def _describe_consequences(alert: JsonObject) -> list[str]:
 
 
 def _describe_fix(alert: JsonObject) -> str:
-    text = f"Fix: {alert['remedy']}"
     if len(alert["certificates"]) != 1:
-        return text
-    return adapt_advice_to_terminal(text, format_certificate_command("csr", alert["certificates"][0]["id"]))
+        return format_remedy(alert, separator=_STEP_SEPARATOR)
+    complete_command = partial(complete_certificate_command, alert["certificates"][0]["id"])
+    return format_remedy(alert, separator=_STEP_SEPARATOR, complete_command=complete_command)
 
 
 def _format_certificate(certificate_id: str) -> str:
@@ -90,7 +96,7 @@ def print_alert(alert: JsonObject) -> None:
         command = format_command("operation", "move")
         lines.append(f"Move to another issuer: {command} --issuer {shlex.quote(alert['move_from_issuer'])} --to ISSUER")
     if alert["remedy"]:
-        lines.append(_describe_fix(alert))
+        lines.append(f"Fix: {_describe_fix(alert)}")
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
     lines += [f"Details: {_format_follow_up('show', id)}" for id in certificate_ids]
     if alert["certificate_count"] > _MAX_SUMMARIZED_CERTIFICATES:
@@ -103,7 +109,7 @@ def print_alert(alert: JsonObject) -> None:
             reference = CertificateRef.from_json(query | action["body"])
             lines.append(f"{action['label']}: {_format_follow_up(action['name'], reference.id)}")
     for line in filter(None, lines):
-        print_line("  " + adapt_advice_to_terminal(line).replace("\n", "\n  "))
+        print_line("  " + line.replace("\n", "\n  "))
 
 
 @group.command(

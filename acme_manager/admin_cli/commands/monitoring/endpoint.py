@@ -12,6 +12,7 @@ from acme_manager.admin_cli.address_confirmation import (
     confirm_address_option,
     send_with_address_confirmation,
 )
+from acme_manager.admin_cli.advice import format_remedy
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
@@ -376,7 +377,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
             ("Endpoint", endpoint["title"]),
             ("Owner", format_owner(endpoint["owner"])),
             *merge_status_fields(endpoint, ("Health", format_health(endpoint))),
-            *(("Problem", f"{reason['message']} {reason['remedy']}") for reason in health["reasons"]),
+            *(("Problem", f"{reason['message']} {format_remedy(reason)}") for reason in health["reasons"]),
             ("Error", endpoint["error"]),
             *(("Incomplete", part) for part in endpoint.get("skipped_parts", ())),
             ("Origin", "automatic" if endpoint.get("automatic") else ""),

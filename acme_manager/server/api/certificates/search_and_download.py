@@ -19,6 +19,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.common.util.paging import KeyedRow, Page, PageRequest
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.chain import ChainCertificate
@@ -174,6 +175,7 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     severity: SeverityLevel
     message: str
     remedy: str
+    steps: Steps
     key_type: str
     key_source: str
     serial: str
@@ -596,6 +598,7 @@ def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admi
         severity=SEVERITY_LEVELS[condition.severity],
         message=condition.sentence,
         remedy=condition.render_advice(is_admin=is_admin),
+        steps=condition.select_steps(is_admin=is_admin),
         key_type=entry.key_type,
         key_source="server" if certificate.is_key_on_server else "host",
         serial=certificate.serial,

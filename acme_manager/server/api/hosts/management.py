@@ -14,6 +14,7 @@ from acme_manager.common.build import is_older_version
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
@@ -100,6 +101,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     display_status: DisplayStatusResponse
     severity: SeverityLevel
     remedy: str
+    steps: Steps
     agent_version: str
     agent_outdated: bool
     reported_at: str
@@ -485,6 +487,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         display_status=build_display_status(describe_host(host)),
         severity=SEVERITY_LEVELS[host.severity],
         remedy=host.next_step,
+        steps=host.next_steps,
         agent_version=host.version,
         agent_outdated=is_older_version(host.version, newest_agent_version),
         reported_at=format_rfc3339(host.reported),

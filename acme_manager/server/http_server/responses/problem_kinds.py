@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound, RequestEntityTooLarge, RequestTimeout
 
 from acme_manager.common import errors
-from acme_manager.domain.alerts.runbook import DefiningFiles, load_runbook_entries
+from acme_manager.domain.alerts.advice import Steps
+from acme_manager.domain.alerts.runbook import DefiningFiles, RunbookEntry, load_runbook_entries
 from acme_manager.domain.orders.causes import classify_issuance_error
 
 _SEE_DETAIL = "`detail` gives the reason."
@@ -32,6 +33,8 @@ class HttpProblemKind(msgspec.Struct, frozen=True):
     remedy: str = ""
     program: str = ""
     admin_remedy: str = ""  # replaces a `remedy` that refers the reader to an administrator
+    steps: Steps = ()  # `remedy` as data, if the runbook has the remedy
+    admin_steps: Steps = ()
 
     def render_remedy(self, *, is_admin: bool) -> str:
         """Return the remedy for one caller."""
@@ -56,7 +59,17 @@ def _build_problem_kind_from_runbook(
 ) -> HttpProblemKind:
     """Return a problem kind whose remedy and default title come from a runbook entry."""
     entry = load_runbook_entries()[runbook_key]
-    return HttpProblemKind(status, slug, title or entry.title, entry.combined_advice, api_advice, entry.advice)
+    return _add_advice(HttpProblemKind(status, slug, title or entry.title, program=api_advice), entry)
+
+
+def _add_advice(kind: HttpProblemKind, entry: RunbookEntry) -> HttpProblemKind:
+    return replace(
+        kind,
+        remedy=entry.combined_advice,
+        admin_remedy=entry.advice,
+        steps=entry.combined_steps,
+        admin_steps=entry.steps,
+    )
 
 
 PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
@@ -345,5 +358,5 @@ def get_problem_kind(error: BaseException, defining_files: DefiningFiles | None 
         runbook_key = runbook_key or "ca_unavailable"
     if runbook_key:
         entry = load_runbook_entries()[runbook_key].with_files(defining_files)
-        return replace(kind, remedy=entry.combined_advice, admin_remedy=entry.advice)
+        return _add_advice(kind, entry)
     return kind

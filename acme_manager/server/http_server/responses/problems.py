@@ -20,6 +20,7 @@ from werkzeug.http import quote_etag
 
 from acme_manager.common import errors
 from acme_manager.common.util.concurrency import flatten_exception_group
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.server.http_server.requests.request import ApiRequest, current_services, redact_request_credentials
@@ -59,6 +60,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     request_id: str
     error: str
     remedy: str = ""
+    steps: Steps = ()
     err: str = ""
     owner: str = ""
     issuer: str = ""
@@ -99,6 +101,8 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
     }
     if kind.remedy and not isinstance(error, HTTPException):  # the remedies for wrong URLs are meant for browsers
         document["remedy"] = kind.render_remedy(is_admin=request.is_from_admin)
+    if kind.steps:
+        document["steps"] = msgspec.to_builtins(kind.admin_steps if request.is_from_admin else kind.steps)
     response = Response(encode_go_json(document) + b"\n", kind.status, content_type="application/problem+json")
     response.headers.extend(_build_error_headers(error, request))
     return response

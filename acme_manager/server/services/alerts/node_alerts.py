@@ -23,7 +23,7 @@ from acme_manager.server.services.state.tables import NodeAttribute
 _log = structlog.get_logger(__name__)
 
 _MIN_LASTING_SECONDS = 60.0  # a published alert is up to 30 seconds old, and a restart causes short-lived alerts
-_TEXT_FIELDS = frozenset({"names", "reason", "title", "detail"})
+_TEXT_FIELDS = frozenset({"names", "reason", "title", "detail", "steps"})
 
 
 def validate_local_problem(problem: Problem) -> None:
@@ -86,7 +86,8 @@ def _to_problem(alert: Alert) -> Problem:
         code=alert.runbook_key,
         severity=alert.severity,
         title=alert.title,
-        detail=alert.detail,
+        detail=alert.reason if alert.steps else alert.detail,  # older nodes send only `detail`
+        steps=alert.steps,
         fix=Fix(alert.page, alert.action),
         # The node that has the problem may not be the node that places the next order.
         blocks=tuple(replace(blockage, is_forecast=False) for blockage in iter_dependency_blockages(alert.key)),

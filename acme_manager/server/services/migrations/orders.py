@@ -27,7 +27,8 @@ from acme_manager.common.errors import (
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.alerts.runbook import render_advice
+from acme_manager.domain.alerts.advice import format_advice
+from acme_manager.domain.alerts.runbook import select_steps
 from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
@@ -222,7 +223,7 @@ def _explain_failure(error: AcmeManagerError, selection: Selection) -> str:
     if not isinstance(error, IssuanceFailed | ChallengeFailed | IssuerUnavailable):
         return clean_host_text(str(error))
     cause = classify_issuance_error(error)
-    advice = render_advice(cause.runbook_key or cause.name, is_admin=False)
+    advice = format_advice(select_steps(cause.runbook_key or cause.name, is_admin=False))
     if selection.route_names and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
         advice = _OTHER_HOST_ADVICE
     return f"{clean_host_text(str(error)).rstrip('.')}. {advice}".strip()

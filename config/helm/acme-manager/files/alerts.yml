@@ -21,7 +21,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.domain }} expires in < 7 days"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expires in {{ $value | humanize }} days, and its renewal is due. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expires in {{ $value | humanize }} days, and its renewal is due. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The time between renewal date and expiry is reserved for retries. The metric is the used share of that time.
@@ -33,7 +33,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewal of certificate {{ $labels.domain }} is overdue"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The server can't renew these: nobody would fetch the result, and the key is on the client's host.
@@ -56,7 +56,7 @@ groups:
           severity: critical
         annotations:
           summary: "Certificate {{ $labels.domain }} is about to expire without having been renewed"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       - alert: CertificateExpired
@@ -67,7 +67,7 @@ groups:
           severity: critical
         annotations:
           summary: "Certificate {{ $labels.domain }} has expired"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expired at {{ $labels.expires }}. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expired at {{ $labels.expires }}. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Covers every cause: a certificate, a CA, storage, a token, or a host that is offline.
@@ -79,7 +79,7 @@ groups:
           severity: critical
         annotations:
           summary: "A certificate outage has begun, or is predicted within a day"
-          description: "Time until clients get TLS errors unless the problem is fixed: {{ $value | humanizeDuration }}. Open the Overview page, or call GET /api/v1/forecast, to see the first affected certificate, the cause and the fix."
+          description: "Time until clients get TLS errors unless the problem is fixed: {{ $value | humanizeDuration }}. See the first affected certificate, the cause and the fix on the Overview page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-outage-is-predicted'
 
       # One alert per cause, not per certificate: when a CA or a DNS server fails, thousands of renewals do.
@@ -93,7 +93,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are failing (cause: {{ $labels.cause }})"
-          description: "{{ $value }} certificates from issuer {{ $labels.issuer }} have failed to renew at least twice in a row. Open the certificate's page in the web UI to see the cause and the fix. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "{{ $value }} certificates from issuer {{ $labels.issuer }} have failed to renew at least twice in a row. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Agents fetch new certificates within seconds if they are notified, otherwise within one interval.
@@ -108,7 +108,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.domain }} is not deployed on all of its hosts"
-          description: "{{ $value }} hosts still have an old certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}), or do not serve the installed certificate. Open the Hosts page to see the affected hosts and the fix for each, or call GET /api/v1/certificate/reports. On a host, run `acme-manager-client status`."
+          description: "{{ $value }} hosts still have an old certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}), or do not serve the installed certificate. See the affected hosts on the Hosts page. See the details and the fix on a host: `acme-manager-client status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-is-not-deployed-on-all-of-its-hosts'
 
       # From the hosts' last reports, so this rule also fires when an agent has stopped.
@@ -123,7 +123,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, remove the host with \"Remove from list\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       # From the agents' own metrics, so this rule also fires when all servers are down.
@@ -136,7 +136,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Run `acme-manager-client status` on the host, and start the agent if it has stopped. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it with `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, choose \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-signed root.crl`. If the host no longer exists, remove the host with \"Remove from list\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       - alert: PrivateKeyDisclosed
@@ -147,7 +147,7 @@ groups:
           severity: warning
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
-          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate: the server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
+          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate on its page. The server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} certificates have not been revoked yet"
-          description: "The revocations were requested, but the CA has not responded for hours. Check that the CA is reachable. The cluster leader retries the revocations until the CA responds. To list the certificates, run `journalctl -u acme-manager -g 'not revoked yet'` on the leader."
+          description: "The revocations were requested, but the CA has not responded for hours. Check that the CA is reachable. The cluster leader retries the revocations until the CA responds. List the certificates on the leader: `journalctl -u acme-manager -g 'not revoked yet'`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#revocations-are-waiting-for-the-ca'
 
   - name: acme-manager-cluster
@@ -186,7 +186,7 @@ groups:
           severity: critical
         annotations:
           summary: "ACME Manager cluster has no leader"
-          description: "Certificates can't be requested, renewed or changed. Start any stopped nodes with `systemctl start acme-manager`. On a running node, `/ready` shows why that node can't become the leader."
+          description: "Certificates can't be requested, renewed or changed. Start any stopped nodes: `systemctl start acme-manager`. On a running node, `/ready` shows why that node can't become the leader."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-cluster-has-no-leader'
 
       # Nodes are not scraped at the same moment, so a change of leader may briefly show two.
@@ -234,7 +234,7 @@ groups:
           severity: warning
         annotations:
           summary: "ACME Manager loses its quorum if one more node fails"
-          description: "At least one node is down, and {{ $value }} are up. Without a quorum, renewals stop until a remaining node becomes the leader. Start the node with `systemctl start acme-manager`. If the service exits immediately, `systemctl status acme-manager` shows why. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page (this needs a leader); until then it still counts towards the quorum."
+          description: "At least one node is down, and {{ $value }} are up. Without a quorum, renewals stop until a remaining node becomes the leader. Start the node: `systemctl start acme-manager`. If the service exits immediately, find the cause: `systemctl status acme-manager`. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page. The removal needs a leader. Until then, the node still counts towards the quorum."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: StorageRefused
@@ -245,7 +245,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
-          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If storage has lost all its data, restore a backup. If the node's embedded storage belongs to another cluster, stop the node, run `acme-manager-server storage reset`, and start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. To switch the whole cluster to this node's storage instead, see \"Backup and restore\" in the manual: data that is missing from that storage is lost."
+          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If storage has lost all its data, restore a backup. If the node's embedded storage belongs to another cluster, stop the node, and reset its storage: `acme-manager-server storage reset`. Then start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. To switch the whole cluster to this node's storage instead, see \"Backup and restore\" in the manual: data that is missing from that storage is lost."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
@@ -283,7 +283,7 @@ groups:
           severity: warning
         annotations:
           summary: "ACME Manager can't send notifications to {{ $labels.receiver }}"
-          description: "This receiver is not being notified of alerts. Open the Notifications page to see the error. After the fix, send a test notification on the Notifications page."
+          description: "This receiver is not being notified of alerts. See the error on the Notifications page. After the fix, send a test notification on the Notifications page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#notifications-cant-be-delivered'
 
       # Excludes the jobs of agents, whose hosts may be switched off.
@@ -295,7 +295,7 @@ groups:
           severity: critical
         annotations:
           summary: "ACME Manager instance {{ $labels.instance }} is down"
-          description: "Prometheus has not been able to scrape this node for 5 minutes. Start the node with `systemctl start acme-manager`. If the service exits immediately, `systemctl status acme-manager` shows why. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page (this needs a leader); until then it still counts towards the quorum."
+          description: "Prometheus has not been able to scrape this node for 5 minutes. Start the node: `systemctl start acme-manager`. If the service exits immediately, find the cause: `systemctl status acme-manager`. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page. The removal needs a leader. Until then, the node still counts towards the quorum."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: NodeNotLoaded
@@ -306,7 +306,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has not loaded the certificates and tokens yet"
-          description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
+          description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       # Leases and renewal dates depend on the clock. This compares the node's time with the time of the scrape.
@@ -318,7 +318,7 @@ groups:
           severity: warning
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          description: "The node's clock differs from the clock of Prometheus. Run `timedatectl` on each machine to find the clock skew, and correct it. No restart is needed: renewal times are recalculated automatically."
+          description: "The node's clock differs from the clock of Prometheus. Find the clock skew on each machine: `timedatectl`. Correct the wrong clock. No restart is needed: renewal times are recalculated automatically."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-nodes-clock-differs-from-other-clocks'
 
       # A leader that stalls for 5 s may lose its default lease. Single stalls are normal, for example during a live migration.
@@ -343,7 +343,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't store the audit log"
-          description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
+          description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: RingUnencrypted
@@ -354,7 +354,7 @@ groups:
           severity: warning
         annotations:
           summary: "Gossip traffic of {{ $labels.instance }} is not encrypted"
-          description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key with `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
+          description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key: `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
 
       - alert: ApiUnencrypted
@@ -365,7 +365,7 @@ groups:
           severity: warning
         annotations:
           summary: "The API of {{ $labels.instance }} does not use TLS"
-          description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Run `acme-manager-server init --tls` to enable TLS without locking out existing clients. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
+          description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Enable TLS without locking out existing clients: `acme-manager-server init --tls`. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-api-does-not-use-tls'
 
   - name: acme-manager-dependencies
@@ -394,7 +394,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} logs errors or repeated warnings"
-          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Read the details with `journalctl -u acme-manager -p warning` on that node, and fix the cause. Then run `systemctl reload acme-manager` to clear this alert."
+          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Read the details on that node: `journalctl -u acme-manager -p warning`. Fix the cause. Then reload the service to clear this alert: `systemctl reload acme-manager`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-logs-errors-or-repeated-warnings'
 
       - alert: IssuerUnhealthy
@@ -405,7 +405,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} health check failing"
-          description: "For 10 minutes, at least one node has been unable to use this CA. Open the Issuers page, or call GET /api/v1/issuers, to see the error. The Overview page shows the fix for that error."
+          description: "For 10 minutes, at least one node has been unable to use this CA. See the error on the Issuers page. See the fix for that error on the Overview page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-health-check-of-an-issuer-fails'
 
       - alert: ProfileWithdrawn
@@ -428,7 +428,7 @@ groups:
           severity: critical
         annotations:
           summary: "Issuer {{ $labels.issuer }} asks for early renewal of many certificates"
-          description: "Within an hour, the CA has brought forward the renewal windows (ARI) of at least ten certificates. The CA may be about to revoke these certificates. They are renewed automatically within hours. To renew them immediately, choose \"Replace now\" in this alert on the Overview page."
+          description: "Within an hour, the CA has brought forward the renewal windows (ARI) of at least ten certificates. The CA may be about to revoke these certificates. They are renewed automatically within hours. If you don't want to wait, replace the certificates with \"Replace now\" in this alert on the Overview page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-asks-for-early-renewal-of-many-certificates'
 
       - alert: ChainIncomplete
@@ -477,7 +477,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use Vault"
-          description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, run `acme-manager-server storage status` to see what is wrong."
+          description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: ConfigError
@@ -488,7 +488,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't use its config.yml"
-          description: "The node's log lists every error. Correct the errors in config.yml, and check the file with `acme-manager-server --config-check`. The previous configuration stays in use until then."
+          description: "The node's log lists every error. Correct the errors in config.yml, and check the file: `acme-manager-server --config-check`. The previous configuration stays in use until then."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-new-configyml-cant-be-applied'
 
       - alert: ConfigNeedsRestart
@@ -499,7 +499,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} must be restarted to apply its config.yml"
-          description: "The node's log lists the changed settings that are only read at startup. Restart the node with `systemctl restart acme-manager`. If the storage location has changed, stop all nodes before you start any of them (see \"Backup and restore\" in the manual)."
+          description: "The node's log lists the changed settings that are only read at startup. Restart the node: `systemctl restart acme-manager`. If the storage location has changed, stop all nodes before you start any of them (see \"Backup and restore\" in the manual)."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-must-be-restarted-to-apply-the-new-configyml'
 
       # Only nodes of the same release are compared: the first one included each node's secret_id in the hash.

@@ -9,13 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.common import errors
+from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.runbook import (
     RunbookEntry,
     build_runbook_link,
     get_runbook_entry,
     load_runbook_entries,
     load_runbook_sections,
-    render_advice,
+    select_steps,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders import causes
@@ -121,7 +122,7 @@ def test_unknown_key_has_no_link():
 
 
 def test_entry_fills_in_names_and_says_when_the_alert_clears():
-    entry = RunbookEntry(title="Issuer … and … are down", advice="Ask them.", clears="It clears in an hour.")
+    entry = RunbookEntry(title="Issuer … and … are down", _advice="Ask them.", clears="It clears in an hour.")
     assert entry.format_title("le", "zero") == "Issuer le and zero are down"
     assert entry.alert_advice == "Ask them. It clears in an hour."
     assert replace(entry, clears="").alert_advice == "Ask them."
@@ -129,11 +130,17 @@ def test_entry_fills_in_names_and_says_when_the_alert_clears():
 
 def test_each_reader_gets_only_their_own_advice():
     entry = get_runbook_entry("private_ca")
-    assert render_advice("private_ca", is_admin=True) == f"{entry.advice} {entry.clears}"
-    assert render_advice("private_ca", is_admin=True, specific_advice="Add the role.") == "Add the role."
-    assert render_advice("private_ca", is_admin=False, specific_advice="Add the role.") == entry.user_advice
-    assert render_advice("caa", is_admin=False) == get_runbook_entry("caa").advice
-    assert render_advice("from a later release", is_admin=False, specific_advice="Try again.") == "Try again."
+    specific = (AdviceStep("Add the role."),)
+    assert select_steps("private_ca", is_admin=True) == (*entry.steps, AdviceStep(entry.clears))
+    assert select_steps("private_ca", is_admin=True, specific_steps=specific) == specific
+    assert select_steps("private_ca", is_admin=False, specific_steps=specific) == entry.user_steps
+    assert select_steps("caa", is_admin=False) == get_runbook_entry("caa").steps
+    assert select_steps("from a later release", is_admin=False, specific_steps=specific) == specific
+
+
+def test_advice_declares_whether_it_says_to_try_again():
+    for key, entry in load_runbook_entries().items():
+        assert entry.includes_retry == ("try again" in entry.advice.lower()), key
 
 
 def test_every_cause_and_every_fault_of_a_host_has_an_entry():

@@ -9,8 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
-from acme_manager.domain.alerts.runbook import load_runbook_entries, render_advice
+from acme_manager.domain.alerts.runbook import load_runbook_entries, select_steps
 from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.health.condition import (
     BlockingSetting,
@@ -82,7 +83,7 @@ def test_alert_starts_with_the_summary_and_folds_the_raw_error():
 
 
 def test_administrator_is_never_referred_to_an_administrator(conditions):
-    texts = {render_advice(key, is_admin=True) for key in load_runbook_entries()}
+    texts = {format_advice(select_steps(key, is_admin=True)) for key in load_runbook_entries()}
     texts |= {condition.render_advice(is_admin=True) for condition in conditions}
     texts |= {kind.render_remedy(is_admin=True) for kind in ALL_PROBLEM_KINDS if kind.status not in {401, 403}}
     assert list(filter(REFERRAL.search, texts)) == []

@@ -19,7 +19,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ServedCertificateProbe,
     UnmanagedCertificate,
-    get_deployment_advice,
+    get_deployment_steps,
     host_report_to_json,
     validate_host_name,
     validate_host_report,
@@ -178,13 +178,13 @@ def test_invalid_host_name_is_rejected() -> None:
 
 def test_deployment_advice_covers_each_failing_status() -> None:
     old_served, not_served = (
-        get_deployment_advice([status]) for status in (HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED)
+        get_deployment_steps([status]) for status in (HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED)
     )
-    assert old_served != not_served != ""
-    assert get_deployment_advice(
+    assert old_served != not_served != ()
+    assert get_deployment_steps(
         [HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.CURRENT, HostDeploymentStatus.OLD_SERVED]
-    ) in {f"{old_served} {not_served}", f"{not_served} {old_served}"}
-    assert get_deployment_advice([HostDeploymentStatus.CURRENT]) == ""
+    ) in {old_served + not_served, not_served + old_served}
+    assert get_deployment_steps([HostDeploymentStatus.CURRENT]) == ()
 
 
 @pytest.mark.parametrize(

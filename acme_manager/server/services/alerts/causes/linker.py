@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
@@ -54,7 +55,7 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
             if fixes.is_cause_fixed(case):
                 is_automatic = case.condition.code is not ConditionCode.REQUEST_FAILED
                 advice = _RETRY_ADVICE if is_automatic else _REPEAT_ADVICE
-                case = replace(case, condition=replace(case.condition, runbook_key="", advice=advice))
+                case = replace(case, condition=replace(case.condition, runbook_key="", steps=build_text_steps(advice)))
                 return replace(problem, facts=case, awaits_retry=is_automatic and orders.can_wait_for_retry(case))
             return replace(problem, group=orders.find_shared_group(case) or problem.group)
         return problem

@@ -10,6 +10,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.advice import AdviceStep, build_text_steps
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
@@ -39,6 +40,7 @@ from acme_manager.server.services.state.tables import ObservableTable
 # The runbook entry of a hidden obstacle. Also replaces the obstacle's key, which may contain an object's name.
 HIDDEN_KEY = "renewal blocked"
 _HIDDEN_PROBLEM = Problem(key=HIDDEN_KEY, code=HIDDEN_KEY, title="The server will not be able to renew the certificate")
+_SEE_ALERT_STEP = AdviceStep("For the cause and the fix, see the alert", "on the Overview page", "acme-manager status")
 _TOKEN_PROBLEM = Problem(key=HIDDEN_KEY, code="download token")  # the text does not say which token
 
 
@@ -160,7 +162,7 @@ class RenewalObstacleTracker:
         return HealthReason(
             code=ReasonCode.RENEWAL_BLOCKED,
             message=format_as_sentence(cause.title),
-            advice="See the alert on the Overview page for the cause and the fix." if has_alert else cause.detail,
+            steps=(_SEE_ALERT_STEP,) if has_alert else build_text_steps(cause.reason) + cause.steps,
             runbook_key=cause.runbook_key,
             alert_key=cause.key,
         )

@@ -124,8 +124,7 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     noun = "certificate" if len(entries) == 1 else "certificates"
     alert = describe_from_runbook(problems, reader)
     return replace(
-        alert,
+        alert.with_advice(" ".join([*sentences, alert.reason]).strip(), alert.steps),
         title=f"{len(entries):,} {alert.title.format(noun)}",
-        detail=" ".join([*sentences, alert.detail]),
         until=alert.until if reader.is_receiver else None,
     )

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import ActiveAlert
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, format_advice
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import NEVER
@@ -60,7 +61,7 @@ from acme_manager.server.services.hosts.status.texts import (
     describe_fixes,
     describe_unverified_reasons,
     format_faults,
-    get_general_advice,
+    get_general_steps,
 )
 
 OMITTED_HOSTS_ALERT_KEY = "more hosts"
@@ -214,7 +215,7 @@ def _build_remainder(count: int, severity: Severity) -> Problem:
         subject=Subject(visibility=Visibility.EVERYONE),
         severity=severity,
         title=f"{count:,} more alerts about hosts",
-        detail="The Hosts page lists each host that needs attention, with the fix.",
+        steps=(AdviceStep("See each host that needs attention", "on the Hosts page", "acme-manager host list"),),
         fix=Fix(build_page_url("hosts", status=HostState.ATTENTION.value)),
         facts=_Remainder(count),
     )
@@ -247,27 +248,28 @@ def _build_outdated_alert(group: _HostGroup) -> Alert:
     title, effect = describe_deployment_problems(group.hosts, group.count)
     detail = append_probe_errors(effect, group.hosts)
     deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
-    advice = get_general_advice(group.hosts)
+    steps = get_general_steps(group.hosts)
     runbook_key = first.problem_deployments[0].use.value
     if first.refusal:
-        advice = first.next_step
+        steps = first.next_steps
         runbook_key = first.refusal.reason.value
     alert = Alert(
         key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
         severity=worst_severity(certificate.severity for certificate in deployments),
         title=title,
-        detail=f"{detail} {advice}",
         worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
         page=_build_group_url(group, first.problem_deployments[0].title),
         runbook_key=runbook_key,
     )
     fixes = describe_fixes(group.hosts)
-    return _replace_advice(alert, detail, f"{fixes}\n{advice}".strip()) if fixes else alert
+    return _replace_advice(alert, detail, fixes, steps) if fixes else alert.with_advice(detail, steps)
 
 
-def _replace_advice(alert: Alert, effect: str, fixes: str) -> Alert:
+def _replace_advice(alert: Alert, effect: str, lines: str, further_steps: Steps = ()) -> Alert:
     """Return an alert that shows the agents' specific steps instead of the runbook's general advice."""
-    return replace(alert, detail=f"{effect}\n\n{fixes}", fixes=fixes)
+    fixes = f"{lines}\n{format_advice(further_steps)}".strip()
+    steps = (*map(AdviceStep, lines.splitlines()), *further_steps)
+    return replace(alert, detail=f"{effect}\n\n{fixes}", fixes=fixes, reason=effect, steps=steps)
 
 
 def _iter_chain_faults(host: HostStatus) -> Iterator[ServiceFault]:
@@ -335,7 +337,14 @@ def _build_disconnected_alert(group: _HostGroup) -> Alert:
 def _build_refused_alert(group: _HostGroup) -> Alert:
     (reason,) = group.details
     page = _build_group_url(group, REFUSED_SEARCH_TERM)
-    return build_runbook_alert(f"refused hosts {reason}", reason, _format_names(group), page=page)
+    alert = build_runbook_alert(f"refused hosts {reason}", reason, _format_names(group), page=page)
+    return _adapt_install_command(alert, group)
+
+
+def _adapt_install_command(alert: Alert, group: _HostGroup) -> Alert:
+    if all(host.has_only_trust_targets for host in group.hosts):
+        return alert.with_advice(alert.reason, group.hosts[0].get_runbook_steps(alert.runbook_key))
+    return alert
 
 
 def _build_duplicated_alert(group: _HostGroup) -> Alert:
@@ -348,7 +357,8 @@ def _build_duplicated_alert(group: _HostGroup) -> Alert:
 def _build_cloned_alert(group: _HostGroup) -> Alert:
     (token_id,) = group.details
     page = _build_group_url(group, token_id)
-    return build_runbook_alert(f"{group.hosts[0].alert_key} cloned", "cloned host", _format_names(group), page=page)
+    alert = build_runbook_alert(f"{group.hosts[0].alert_key} cloned", "cloned host", _format_names(group), page=page)
+    return _adapt_install_command(alert, group)
 
 
 def _build_manual_steps_alert(group: _HostGroup) -> Alert:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from acme_manager.common.util.service_manager import adapt_server_commands
+from acme_manager.common.util.service_manager import adapt_server_command
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
@@ -30,11 +30,11 @@ def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem
         )
     unlisted = report.total - len(report.findings)
     if unlisted:
-        command = adapt_server_commands("`journalctl -u acme-manager -g 'unrequested identities'`")
+        command = adapt_server_command("journalctl -u acme-manager -g 'unrequested identities'")
         yield Problem(
             key="identities",
             code="identities",
             severity=Severity.BAD,
             names=(f"{unlisted:,} more certificates",),
-            reason=f"The leader's log lists all affected certificates: {command}.",
+            reason=f"The leader's log lists all affected certificates: `{command}`.",
         )

@@ -121,7 +121,7 @@ async def _build_problem(state: NodeState, expiry: TokenExpiry, replacement: Rep
     reason = HealthReason(
         code=ReasonCode.ACCESS_EXPIRES,
         message=" ".join([f"The token {date}.", *dependents]),
-        advice=get_runbook_entry(_RUNBOOK_KEY).advice,
+        steps=get_runbook_entry(_RUNBOOK_KEY).steps,
         runbook_key=_RUNBOOK_KEY,
         outage_at=outage_at,
         alert_key=key,

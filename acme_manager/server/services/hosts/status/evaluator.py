@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter, Owner, OwnerData
+from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument, format_advice
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -261,11 +262,16 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def next_step(self) -> str:
+        """`next_steps` as a paragraph."""
+        return format_advice(self.next_steps)
+
+    @property
+    def next_steps(self) -> Steps:
         """The agent's fix for the most urgent problem, or else the runbook's advice; empty if there is no problem."""
         if self.refusal:
-            return self.refusal.advice
+            return self.get_runbook_steps(self.refusal.reason)
         if self.expiring_crls:
-            return load_runbook_entries()["host CRL"].advice
+            return self.get_runbook_steps("host CRL")
         other_problems = (
             ("missing chain", self.deployments_without_chain),
             ("undone", self.undone),
@@ -276,14 +282,26 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
         problems += [kind for kind, is_present in other_problems if is_present]
         if self.silent:
-            return load_runbook_entries()["silent"].advice
+            return self.get_runbook_steps("silent")
         if self.disconnected_at:
-            return load_runbook_entries()["disconnected"].advice
+            return self.get_runbook_steps("disconnected")
         if problems:
             faults = (fault for deployment in self.problem_deployments[:1] for fault in deployment.explaining_faults)
-            fixes = (punctuate(fault.message) for fault in faults if fault.has_fix)
-            return next(fixes, load_runbook_entries()[problems[0]].advice)
-        return _EXPIRED_UNMANAGED_ADVICE if self.serves_expired_unmanaged else ""
+            fixes = (build_text_steps(punctuate(fault.message)) for fault in faults if fault.has_fix)
+            return next(fixes, self.get_runbook_steps(problems[0]))
+        return build_text_steps(_EXPIRED_UNMANAGED_ADVICE) if self.serves_expired_unmanaged else ()
+
+    def get_runbook_steps(self, runbook_key: str) -> Steps:
+        """Return the runbook's advice, with the install command that fits this host."""
+        steps = load_runbook_entries()[runbook_key].steps
+        if self.has_only_trust_targets:
+            return fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
+        return steps
+
+    @property
+    def has_only_trust_targets(self) -> bool:
+        """Whether the host checks client certificates, and has no certificate of its own."""
+        return self.installs_crls and not self.certificates
 
     @property
     def lacks_delivery(self) -> bool:

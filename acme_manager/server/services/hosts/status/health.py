@@ -59,7 +59,7 @@ def _build_reason(outage: HostOutage, code: ReasonCode, message: str, runbook_ke
     return HealthReason(
         code=code,
         message=message,
-        advice=get_runbook_entry(runbook_key).advice,
+        steps=get_runbook_entry(runbook_key).steps,
         runbook_key=runbook_key,
         outage_at=datetime.fromtimestamp(min(prediction.at, _LATEST_UNIX_TIME), UTC) if has_known_start else None,
         is_outage=not has_known_start and outage.phase is not OutagePhase.UNKNOWN,

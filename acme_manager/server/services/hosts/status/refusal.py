@@ -12,7 +12,6 @@ from datetime import datetime
 from typing import NamedTuple
 
 from acme_manager.domain.access.token import Token, has_token_expired, parse_token_expiry
-from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.state.tables import ObservableTable
@@ -37,11 +36,6 @@ class Refusal(NamedTuple):
     def is_host_state_unknown(self) -> bool:
         """Whether the host may have older certificates than it has reported, as after a return to a snapshot."""
         return self.reason is RefusalReason.SUPERSEDED
-
-    @property
-    def advice(self) -> str:
-        """The step that readmits the agent."""
-        return get_runbook_entry(self.reason).advice
 
 
 def find_refusal(host: HostReport, tokens: ObservableTable[Token], now: datetime) -> Refusal | None:

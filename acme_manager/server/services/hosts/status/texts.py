@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_advice
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
@@ -76,10 +77,10 @@ def describe_fixes(hosts: Sequence[HostStatus]) -> str:
     )
 
 
-def get_general_advice(hosts: Sequence[HostStatus]) -> str:
+def get_general_steps(hosts: Sequence[HostStatus]) -> Steps:
     """Return the runbook's advice for the deployments for which no specific fix is known."""
     deployments = (deployment for host in hosts for deployment in host.problem_deployments)
-    return get_deployment_advice({deployment.use for deployment in deployments if not deployment.explaining_faults})
+    return get_deployment_steps({deployment.use for deployment in deployments if not deployment.explaining_faults})
 
 
 def format_faults(

@@ -26,7 +26,7 @@ def test_no_runbook_entry_edits_a_file_entry_in_the_web_ui():
     for key, entry in load_runbook_entries().items():
         alert = build_runbook_alert("key", key, "name", reason="It failed", defining_files=files)
         assert not EDITS_STORED_ENTRY.search(alert.detail), key
-        assert ("/etc/file" in explain_alert(alert).advice) is bool(entry.file_advice), key
+        assert ("/etc/file" in explain_alert(alert).advice) is any(step.edits for step in entry.steps), key
 
 
 @pytest.mark.exhaustive

@@ -1,0 +1,35 @@
+"""The base class of the records that carry advice for readers with different permissions."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from acme_manager.domain.alerts.advice import Steps, build_text_steps, format_advice
+from acme_manager.domain.alerts.runbook import build_runbook_link, select_steps
+
+
+class AdvisedRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Advice for a reader who may fix the cause. Set `steps`, or only `advice` if there is no action or command."""
+
+    steps: Steps = ()
+    advice: str = ""  # always follows from `steps`, if there are any
+    runbook_key: str = ""
+
+    def __post_init__(self) -> None:
+        if self.steps:
+            force_setattr(self, "advice", format_advice(self.steps))
+
+    @property
+    def runbook_link(self) -> str:
+        """The URL of the troubleshooting entry, relative to `/ui/`; empty if there is none."""
+        return build_runbook_link(self.runbook_key)
+
+    def select_steps(self, *, is_admin: bool) -> Steps:
+        """Return the steps for one reader."""
+        steps = self.steps or build_text_steps(self.advice)
+        return select_steps(self.runbook_key, is_admin=is_admin, specific_steps=steps)
+
+    def render_advice(self, *, is_admin: bool) -> str:
+        """Return the steps for one reader as a paragraph."""
+        return format_advice(self.select_steps(is_admin=is_admin))
