@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 # Control characters, line separators, the marks that reorder text, and lone surrogates, which can't be encoded.
 _UNSAFE_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
 _SECONDS_BY_UNIT = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
@@ -100,7 +101,7 @@ def describe_token(token: Mapping[str, str]) -> str:
 
 def to_display_challenge_name(http_challenge: str) -> str:
     """Return an `http_challenge` as users write it. The API keeps the built-in responder's earlier name."""
-    return "builtin" if http_challenge == "kvring" else http_challenge
+    return _DISPLAY_NAME_BY_HTTP_CHALLENGE.get(http_challenge, http_challenge)
 
 
 def format_challenge(challenge: str) -> str:

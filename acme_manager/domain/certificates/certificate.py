@@ -362,7 +362,7 @@ CERTIFICATE_FIELDS = (
     CertificateField("issued_by", "Issued by", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
     CertificateField("expires", "Expires", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
     CertificateField(
-        "renewal_date", "Renewal date", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT
+        "renewal_date", "Unadjusted renewal date", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT
     ),
     # Searches correct typos only with the words of the fields above this line.
     CertificateField("serial", "Serial", FieldChangeEffect.READ_ONLY, _EVERYWHERE),

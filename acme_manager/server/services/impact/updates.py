@@ -7,9 +7,11 @@ from contextlib import suppress
 from datetime import timedelta
 
 import attrs
+import trio
+from dns.rdatatype import AAAA, A
 from msgspec.structs import replace
 
-from acme_manager.common.errors import InvalidRequest, Unavailable
+from acme_manager.common.errors import DnsFailed, InvalidRequest, Unavailable
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
@@ -18,7 +20,13 @@ from acme_manager.domain.bulk_operations.operation import get_key_type
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
-from acme_manager.domain.certificates.names import collect_certificate_names, parse_identifier, parse_san_leniently
+from acme_manager.domain.certificates.names import (
+    Identifier,
+    IdentifierType,
+    collect_certificate_names,
+    parse_identifier,
+    parse_san_leniently,
+)
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -35,6 +43,7 @@ from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+_DNS_LOOKUP_TIMEOUT_SECONDS = 3.0  # for all names
 _UNDO_WINDOW = timedelta(minutes=15)
 _UNCOVERED_EDIT_EFFECT = "Its token doesn't allow the new names or issuer, so it gets no further version."
 _LOST_KEY_EFFECT = "The server won't have the new private key, so the host can't download that key."
@@ -113,14 +122,20 @@ class UpdateAnalyzer:
         """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
 
         There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
-        if the edit only removes names that were just added. Raises OutcomeUnknown if the alert can't be stored.
+        if the edit only removes names that were just added or have left DNS.
+
+        Raises OutcomeUnknown if the alert can't be stored.
         """
         verdict = self._check_edit(previous, names)
         if not verdict.lost_names:
             return None
         holders = await self._analyzer.list_holders_of_names(previous, set(verdict.lost_names))
         affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
-        if affects_others and not await self._were_names_just_added(previous, verdict.lost_names):
+        if (
+            affects_others
+            and not await self._were_names_just_added(previous, verdict.lost_names)
+            and not await self._have_names_left_dns(previous, verdict.lost_names)
+        ):
             loss = CertificateLoss(at=self._deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
             async with write_batch() as batch:
                 await CertificateLosses(self._deps, LossKind.NAMES).record(batch, {previous.key: loss})
@@ -169,6 +184,28 @@ class UpdateAnalyzer:
             public_key=parse_csr(csr).public_key_info if csr else b"",
         )
         return checker.check(StoredCertificate(certificate=certificate), candidate)
+
+    async def _have_names_left_dns(self, certificate: Certificate, names: Collection[str]) -> bool:
+        """Return True if these names have no address, although another name of the certificate has an address.
+
+        Only names that the CA has connected to count: other names may exist in a DNS view that this server doesn't see.
+        """
+        lookup = self._deps.solvers.lookup
+
+        async def has_address(name: Identifier) -> bool:
+            for record_type in (A, AAAA):
+                if (await lookup.fetch_records(name.value, record_type)).data:
+                    return True
+            return False
+
+        with trio.move_on_after(_DNS_LOOKUP_TIMEOUT_SECONDS), suppress(DnsFailed, InvalidRequest):
+            _, responder = self._deps.issuers.resolve_challenges(certificate)
+            if not responder:
+                return False
+            hostnames = [name for name in certificate.identifiers if name.type is IdentifierType.DNS]
+            without_address = {name.value for name in hostnames if not await has_address(name)}
+            return without_address.issuperset(names) and len(without_address) < len(hostnames)
+        return False
 
     async def _were_names_just_added(self, certificate: Certificate, names: Collection[str]) -> bool:
         """Return True if a certificate was just issued, and has earlier versions that cover none of the names."""

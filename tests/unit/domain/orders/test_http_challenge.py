@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
+from acme_manager.admin_cli import text as cli_text
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.planning.diff import digest_configured_settings, find_differing_fields
 from acme_manager.agent.server.client import build_request_params
@@ -75,3 +76,4 @@ def test_the_other_name_is_no_configuration_change_for_the_agent(tmp_path):
 )
 def test_challenge_label_names_the_type_and_the_solver(value, label):
     assert format_challenge(value) == label
+    assert cli_text.format_challenge(value) == label

@@ -14,6 +14,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.times import parse_go_time
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
+from tests.fakes.dns import MemoryLookup
 from tests.support.seeds import split_seeds
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock, token_params
@@ -239,6 +240,30 @@ async def test_harmful_update_returns_its_impact_and_raises_an_alert():
 
         narrowed = {"id": token_id, "keep_secret": True, "domains": ["other.example"]}
         assert "a" in (await fleet.send("PUT", "/token", ADMIN, narrowed))["impact"]["hosts"]
+
+
+@pytest.mark.parametrize(
+    ("challenge", "records", "has_alert"),
+    [
+        ("http_challenge", {"www.example.com A": ["192.0.2.1"]}, False),
+        ("http_challenge", {"www.example.com A": ["192.0.2.1"], "old.example.com AAAA": ["2001:db8::1"]}, True),
+        ("http_challenge", {}, True),  # the server sees another DNS view
+        ("dns_challenge", {"www.example.com A": ["192.0.2.1"]}, True),  # the name may be internal
+    ],
+)
+async def test_removing_a_name_that_has_left_dns_raises_no_alert(challenge, records, has_alert):
+    async with open_api(lookup=MemoryLookup(records)) as api:
+        token, bearer = await api.services.access.tokens.create_token(
+            token_params(username="alice", scope=("create", "read", "update"))
+        )
+        headers = {"Authorization": f"Bearer {bearer}"}
+        fleet = Fleet(api, random.Random(0), [(token.id, headers)])
+        body = {"name": "www", "issuer": "test", "domain": "www.example.com", challenge: "kvring"}
+        await fleet.send("POST", "/certificate", headers, {**body, "san": "old.example.com"})
+        await fleet.install("a", "www")
+        await fleet.send("PUT", "/certificate", headers, body)
+        title = get_runbook_entry("lost names").format_title("alice/www")
+        assert (title in repr(await fleet.send("GET", "/alerts", ADMIN))) is has_alert
 
 
 async def test_harmful_update_is_not_acknowledged_unless_its_alert_is_stored(monkeypatch):
