@@ -57,7 +57,7 @@ def client_context() -> ssl.SSLContext:
 
 
 def self_signed(folder: Path, *, expired: bool = False) -> tuple[Path, Path]:
-    """Create a key and a self-signed certificate without addresses, as the administrator guide does with openssl."""
+    """Create a key and a self-signed certificate without addresses, as `openssl req -x509` does."""
     key, begun = ec.generate_private_key(ec.SECP256R1()), datetime(2020, 1, 1, tzinfo=UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "acme-manager.example.com")])
     certificate = (

@@ -23,7 +23,7 @@ from tests.integration.site import eventually, open_site
 
 ROOT = Path(__file__).parents[3]
 
-# The guide's chapter "Monitoring" without `acme_manager_local_…`, which are the agent's; and the labels of its queries.
+# The Go version's metrics without `acme_manager_local_…`, which are the agent's; and the labels of its queries.
 GUIDE_METRICS = {
     "certificate_total": {"issuer"},
     "certificate_created": set(),
@@ -89,7 +89,7 @@ GO_PROGRAM_METRICS = {
     "memberlist_tcp_transport_sent_bytes_total": set(),
 }
 
-# Names from the guide that `promtool check metrics` warns about.
+# Names from the Go version that `promtool check metrics` warns about.
 _NO_COUNTER = 'non-counter metrics should not have "_total" suffix'
 _NOT_A_COUNT = 'non-histogram and non-summary metrics should not have "_count" suffix'
 PROMTOOL_WARNINGS = {

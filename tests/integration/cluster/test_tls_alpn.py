@@ -1,4 +1,4 @@
-"""Three nodes with the TLS of the administrator guide, and tls-alpn-01: the leader orders, and the CA asks any node."""
+"""Three nodes with a self-signed TLS certificate, and tls-alpn-01: the leader orders, and the CA asks any node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Follows the migration page, from the policy and configuration of the Go version's guide and data in its layout.
+"""Follows the compatibility page, from the policy and configuration of the Go version's guide and data in its layout.
 
 The Go program itself does not run, and neither does systemd.
 """
@@ -19,7 +19,7 @@ from acme import challenges, client, messages
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from acme_manager.domain.certificates.keys import key_to_pem
-from scripts.support.markdown_pages import blocks
+from scripts.support.markdown_pages import Block, blocks
 from tests.data.go_guide import GUIDE_CONFIG, GUIDE_POLICY
 from tests.integration.site import ZONES, csr_for, eventually, leaf
 from tests.integration.storage.roles import set_policy
@@ -31,6 +31,7 @@ from tests.support.servers.openbao import POLICY, OpenBao, openbao, product
 from tests.support.servers.pebble import Pebble, pebble
 
 PAGE = "docs/installation/migrate-from-go.md"
+COMMANDS = [block for block in blocks(PAGE) if block.run == "tested" and block.language != "yaml"]
 TOKEN_ID = "6f1c0a52-7d3e-4b8a-9c41-2e5d8f7a1b30"
 TOKEN_SECRET = "s" * 43
 BEARER = base64.b64encode(f"{TOKEN_ID}:{TOKEN_SECRET}".encode()).decode()
@@ -89,7 +90,7 @@ def issue_like_go(ca: Pebble, account_folder: Path) -> dict[str, Any]:
 
 
 def write_guide_config(folder: Path, bao: OpenBao, ca: Pebble) -> None:
-    """Write the guide's configuration with this test's paths and servers, and with the page's two additions."""
+    """Write the guide's configuration with this test's paths and servers, and with the page's additions."""
     plugin = folder / "plugin"
     plugin.write_text(f'#!/bin/sh\necho "$MY_VAR_KEY $*" >{folder}/plugin.log\n')
     plugin.chmod(0o755)
@@ -99,12 +100,15 @@ def write_guide_config(folder: Path, bao: OpenBao, ca: Pebble) -> None:
         issuer["ca_dir_url"] = ca.directory
     config["storage"]["vault"] |= {"url": bao.url, "role_id": bao.role_id, "secret_id": bao.secret_id}
     config["common"]["plugins"][0]["type"] = "hook"
-    config["common"]["revoke_by_default"] = True
+    (block,) = (block for block in blocks(PAGE) if block.language == "yaml")
+    additions = yaml.safe_load(block.text.replace("cloudflare", "rfc2136"))
+    config["common"] |= additions["common"]
+    config["issuer"]["letsencrypt"] |= additions["issuer"]["letsencrypt"]
     (folder / "config.yml").write_text(yaml.safe_dump(config))
 
 
-async def run_page_commands(folder: Path, bao: OpenBao) -> None:
-    """Load the policy, and validate the configuration."""
+async def run_page_commands(folder: Path, bao: OpenBao, commands: list[Block]) -> None:
+    """Run blocks of the page as Vault's administrator, in a folder that has a checkout's policy file."""
     (folder / "config").mkdir()
     shutil.copy(POLICY, folder / "config")
     variables = {
@@ -112,7 +116,7 @@ async def run_page_commands(folder: Path, bao: OpenBao) -> None:
         "VAULT_ADDR": bao.url,
         "VAULT_TOKEN": bao.root_token,
     }
-    await run_blocks([block for block in blocks(PAGE) if block.run == "tested"], folder, variables)
+    await run_blocks(commands, folder, variables)
 
 
 async def wait_for_log(node: Node, text: str) -> None:
@@ -120,6 +124,21 @@ async def wait_for_log(node: Node, text: str) -> None:
         return text in node.program.log()
 
     await eventually(is_logged)
+
+
+async def test_fresh_installation_from_the_configuration_of_the_go_version_issues_a_certificate(tmp_path: Path) -> None:
+    async with bind(tmp_path, ZONES) as dns, openbao(tmp_path) as bao, pebble(tmp_path, dns=dns.at) as ca:
+        await set_policy(bao, "acme-manager", GUIDE_POLICY)
+        write_guide_config(tmp_path, bao, ca)
+        (tmp_path / ".env").write_text(dotenv({**dns_environment(dns), "LEGO_CA_CERTIFICATES": str(ca.ca_pem)}))
+        address = f"127.0.0.1:{free_port()}"
+
+        def use_test_addresses(block: Block) -> Block:
+            text = block.text.replace("=:8989", f"={address} --ring.instance-addr=127.0.0.1 --ring.instance-port=0")
+            return block._replace(text=text.replace("localhost:8989", address).replace("www.example.com", DOMAIN))
+
+        await run_page_commands(tmp_path, bao, [use_test_addresses(block) for block in COMMANDS[:-1]])
+        assert await bao.read(STORAGE_PATH) is not None
 
 
 async def test_token_account_and_certificate_of_the_go_version_keep_working(tmp_path: Path) -> None:
@@ -135,7 +154,8 @@ async def test_token_account_and_certificate_of_the_go_version_keep_working(tmp_
         write_guide_config(tmp_path, bao, ca)
         (tmp_path / ".env").write_text(dotenv({**dns_environment(dns), "LEGO_CA_CERTIFICATES": str(ca.ca_pem)}))
 
-        await run_page_commands(tmp_path, bao)
+        load_policy, set_api_key, *_, check_config = COMMANDS
+        await run_page_commands(tmp_path, bao, [load_policy, set_api_key, check_config])
         flags = ("-ring.instance-id=node1", "-ring.instance-addr=127.0.0.1", "-ring.instance-port=0")
         node = node_in(tmp_path, f"127.0.0.1:{free_port()}", flags, name="node1")
         try:

@@ -177,7 +177,7 @@ groups:
   - name: acme-manager-cluster
     interval: 30s
     rules:
-      # The guide's rule could never fire: counting nodes with the role returns no data, not zero, if there are none.
+      # Counting nodes with the role returns no data, not zero, if there are none.
       - alert: NoClusterLeader
         expr: |
           sum by (job) (acme_manager_node_role == bool 1) == 0 or absent(acme_manager_node_role)

@@ -20,7 +20,7 @@ from tests.unit.server.http_server.forwarding.helpers import FollowerWithLeaderC
 
 @pytest.fixture
 def flags(tmp_path: Path) -> Flags:
-    """Return the flags of the administrator guide: a self-signed certificate without an address."""
+    """Return the flags for a self-signed certificate without an address."""
     certificate, key = self_signed(tmp_path)
     return Flags(tls_cert_file=str(certificate), tls_key_file=str(key))
 
