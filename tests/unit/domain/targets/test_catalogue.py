@@ -113,7 +113,7 @@ async def test_further_acme_sh_device_needs_only_an_entry(monkeypatch: pytest.Mo
     monkeypatch.setattr(catalogue, "_load_group", groups.get)
 
     assert [target.id for target in search_targets("SHELF nas")] == ["shelf"]
-    assert "| `shelf` | Shelf NAS | no | `-shelf-pin-file`" in render_updated_page("docs/deployment/targets.md")
+    assert "| `shelf` | Shelf NAS | no | `--shelf-pin-file`" in render_updated_page("docs/deployment/targets.md")
     assert "`SHELF_PIN`" in render_updated_page("docs/deployment/devices.md")
     assert "shelf-pin-file" in str(declare_question_flags())
     destination = Destination(name="nas", program="acmesh", env={"ACMESH_HOOK": "shelf"})
@@ -124,4 +124,4 @@ async def test_further_acme_sh_device_needs_only_an_entry(monkeypatch: pytest.Mo
         admin = await administrator(api)
         page = await admin.submit((await admin.get("host-add?target=shelf")).form("host-add"))
         assert "| sudo sh -s -- --target=shelf" in page.id("install-command").text
-        assert "-shelf-pin-file=FILE" in page.id("install-command").text
+        assert "--shelf-pin-file=FILE" in page.id("install-command").text
