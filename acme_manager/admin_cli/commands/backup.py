@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
@@ -35,10 +36,29 @@ def show_backups(session: Session) -> None:
         [
             ("Backups", backups["description"]),
             ("Last scheduled backup", format_time_with_distance(backups["last_backup_at"]) or "never"),
+            ("Backup job", _describe_job(backups.get("job"))),  # earlier servers don't send the field
             ("Recipients", backups["recipients"]),
         ]
     )
     print_section("Folders", backups["locations"], _COLUMNS)
+
+
+def _describe_job(job: JsonObject | None) -> str | None:
+    if job is None:
+        return None
+    status = "overdue" if job["overdue"] else "ok"
+    return f"{status}, last backup: {format_time_with_distance(job['last_backup_at']) or 'never'}"
+
+
+@group.command("remove-job", examples="acme-manager backup remove-job")
+@click.pass_obj
+def remove_job(session: Session) -> None:
+    """Stop monitoring a backup job, such as the systemd timer, that you have turned off.
+
+    The job's alert ends. The job's next backup starts the monitoring again.
+    """
+    session.admin_client.request("DELETE", "/backups/job")
+    session.print_result({"removed": True}, "The server no longer expects backups from a backup job.")
 
 
 @group.command("download", examples="acme-manager backup download -o acme-manager.age")

@@ -85,7 +85,8 @@ class OnRestore(enum.Enum):
         REVIEW  restored, and reviewed                  restored, and reviewed
         ERASE   erased                                  erased
 
-    Certificates and tokens have no `RecordKind`, and are treated like REVIEW. So a revoked token can come back.
+    Certificates and tokens have no `RecordKind`, and are treated like REVIEW. So a revoked token can come back,
+    unless a restore command finds the token in REVOKED_CREDENTIALS.
 
     An incomplete copy never deletes: KEEP repeats a deletion only if the nodes had loaded the whole collection.
     Otherwise, the restored entry stays, and is reviewed. Running nodes also merge their observations
@@ -158,6 +159,8 @@ CA_CRL_ADDITION = RecordKind("private-ca/crl-additions/{id}", OnRestore.MERGE)
 CA_EXPIRED_SERIALS = RecordKind("private-ca/expired/{id}", OnRestore.REVERT)
 # Retired roots of which only the fingerprint is known:
 CA_LOST_ROOTS = RecordKind("private-ca/lost-roots", OnRestore.MERGE)
+# The newest CRL of an offline CA that a restore has overwritten:
+CA_OFFLINE_CRL = RecordKind("private-ca/offline-crls/{digest}", OnRestore.MERGE)
 # Roots that are no longer in the trust bundle:
 CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.MERGE)
 # Changes with the CRLs and roots, so that no node serves old ones:
@@ -231,6 +234,8 @@ REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.MERGE)  # hashes o
 RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.KEEP)
 # In progress, for this serial number only:
 REVOCATION = RecordKind("revocations/{certificate}/{serial}", OnRestore.REVERT)
+# The tokens and ACME accounts that offboardings have revoked:
+REVOKED_CREDENTIALS = RecordKind("revoked-credentials/{shard}", OnRestore.MERGE)
 SESSION_KEY = RecordKind("session-key", OnRestore.ERASE)  # seals logins to the web UI
 DISCOVERED_CERTIFICATES = RecordKind("sightings/{part}", OnRestore.REVERT)
 TEAM = RecordKind("teams/{owner}", OnRestore.KEEP)  # an owner's limits and members

@@ -160,6 +160,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "operation.abort": AuditActionDescription("Aborted a bulk operation", _OPERATION),
     "storage.resync": AuditActionDescription("Resynced with storage"),
     "storage.accept": AuditActionDescription("Accepted a different storage for the cluster"),
+    "backup.remove_job": AuditActionDescription("Removed the backup job"),
     "storage.backup": AuditActionDescription("Created a backup", "the file", "who can decrypt the backup"),
     "storage.ca": AuditActionDescription("Changed the private CA", "the file"),
     "storage.snapshot": AuditActionDescription("Saved a snapshot of the storage", "the file"),

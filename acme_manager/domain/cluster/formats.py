@@ -128,6 +128,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 35 | reports have `verified_sites`, which become automatic endpoints; older leaders would not check them |
 | 35 | host reports identify their machine; older leaders would put two machines with one name back into one row |
 | 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
+| 35 | `revoked-credentials/`; an older leader would not record what its offboardings revoke |
 """
 
 from __future__ import annotations
@@ -225,6 +226,7 @@ AUTOMATIC_ENDPOINTS = 35
 MACHINE_IDENTIFIERS = 35
 HOST_MIGRATIONS = 35
 TRUST_INSTALL_COMMANDS = 35
+REVOKED_CREDENTIALS = 35
 NEWEST = 35
 
 RECORD_OWNER = ".acme-manager"

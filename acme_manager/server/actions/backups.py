@@ -20,17 +20,24 @@ _NEW_BACKUP_TIMEOUT_SECONDS = 20.0
 _MAX_DOWNLOAD_BYTES = 128 << 20  # a follower holds the leader's whole response in memory
 _DESCRIPTIONS: dict[BackupSchedule, str] = {
     "daily": "Daily",
-    "timer": "Made by a timer or job",
+    "timer": "Made by a backup job",
     "another_way": "Made another way",
     "not_needed": "Not made by this server",
     "off": "Off",
 }
 
 
+class BackupJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A systemd timer, CronJob or other job that runs `acme-manager-server backup` with `--backup.interval`."""
+
+    last_backup_at: datetime | None
+    overdue: bool
+
+
 class BackupsResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduled backups. Manual backups are listed only in the audit log.
 
-    - `schedule`: `daily` if the server makes backups; `timer` if a timer or job runs `acme-manager-server backup`;
+    - `schedule`: `daily` if the server makes backups; `timer` if only the `job` makes backups;
       `another_way` if the step `backup` of Get started was dismissed, or storage snapshots are on; `not_needed` with
       an external Vault, in dev mode and on a test copy; otherwise `off`.
     - `recipients`: the public keys of the server's backups. If empty, the storage secret decrypts the backups.
@@ -40,6 +47,7 @@ class BackupsResponse(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     last_backup_at: datetime | None
     locations: list[BackupLocation]
+    job: BackupJob | None
     recipients: list[str]
     downloads_allowed: bool
 
@@ -50,13 +58,14 @@ def describe_backups() -> BackupsResponse:
     status = services.backups.status
     settings = services.settings.config.backup
     locations = status.list_locations()
-    timer = current_services().health.backup.timer_record
+    timer = status.monitor.timer_record
     times = [timer.last if timer else None, *(location.made_at for location in locations)]
     return BackupsResponse(
         schedule=status.schedule,
         description=_DESCRIPTIONS[status.schedule],
         last_backup_at=max(filter(None, times), default=None),
         locations=locations,
+        job=BackupJob(last_backup_at=timer.last, overdue=timer.is_overdue(services.clock.now())) if timer else None,
         recipients=list(settings.recipients),
         downloads_allowed=settings.admin_downloads and services.backups.local is not None,
     )

@@ -24,7 +24,6 @@ from acme_manager.server.services.backup.mounts import MountAccess
 T = TypeVar("T")
 
 DROP_IN_FILE = Path("/etc/systemd/system/acme-manager.service.d/backup-folders.conf")
-_TIMER_LINK = Path("/etc/systemd/system/timers.target.wants/acme-manager-backup.timer")
 _SUBFOLDER_NAME = "acme-manager-backups"
 _MOUNT_TIMEOUT_SECONDS = 30.0
 _HIDDEN_FOLDERS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")  # noqa: S108 by the unit's sandbox
@@ -52,11 +51,6 @@ def find_server_user(state_folder: Path, *, has_service: bool) -> ServerUser:
             return ServerUser(account.pw_uid, account.pw_gid)
     owner = next(path for path in (state_folder, *state_folder.parents) if path.exists()).stat()
     return ServerUser(owner.st_uid, owner.st_gid)
-
-
-def is_backup_timer_enabled() -> bool:
-    """Return True if the systemd timer makes backups on this host."""
-    return _TIMER_LINK.is_symlink()
 
 
 def name_backup_folder(path: str) -> Path:
@@ -90,44 +84,47 @@ def _access_folder(folder: Path, operation: Callable[[], T]) -> T:
 
 
 def _find_writable_path(folder: Path, state_folder: Path, *, is_sandboxed: bool) -> Path:
-    if folder.is_symlink():  # a user with write access to the share could redirect the ownership change
+    # Unlike pathlib, os.path raises no error if a file server denies root access to the share's content.
+    if os.path.islink(folder):  # noqa: PTH114 a user of the share could redirect the ownership change
         raise OSError("the folder is a symbolic link: use the link's target")
-    require_mounted(folder if folder.exists() else folder.parent, state_folder)
+    require_mounted(folder if os.path.exists(folder) else folder.parent, state_folder)  # noqa: PTH110
     real_folder = folder.resolve()
     if is_sandboxed:
         if any(path.is_relative_to(hidden) for path in (folder, real_folder) for hidden in _HIDDEN_FOLDERS):
             raise OSError(f"the service can't access {', '.join(_HIDDEN_FOLDERS)}: mount the folder below /mnt")
         if _UNIT_SYNTAX.search(str(real_folder)):
             raise OSError("the path must not contain quotation marks, backslashes, % or control characters")
-    mount_point = next((path for path in (real_folder, *real_folder.parents[:-1]) if path.is_mount()), real_folder)
+    mount_point = next(filter(os.path.ismount, (real_folder, *real_folder.parents[:-1])), real_folder)
     # With the parent, systemd doesn't have to look up a hanging mount when the server starts.
     return mount_point.parent if any(map(mount_point.parent.is_relative_to, _MOUNT_DIRECTORIES)) else mount_point
 
 
 def _create_for_server(folder: Path, user: ServerUser) -> None:
-    folder.mkdir(mode=0o700, exist_ok=True)
-    if _can_write(folder, user):  # keep the owner, which may be another node's user
+    """Act as the server's user first, because a file server may map root to `nobody` (`root_squash`)."""
+    _run_as_user(user, "mkdir", "-m", "700", folder)
+    if _run_as_user(user, "test", "-w", folder):  # an existing folder keeps its owner, which may be another node's user
         return
     if folder.name == _SUBFOLDER_NAME:
-        with suppress(PermissionError):  # a file server may map or fix the owner
+        with suppress(PermissionError):  # on a new disk, only root can create the folder
+            folder.mkdir(mode=0o700, exist_ok=True)
             os.chown(folder, user.uid, user.gid, follow_symlinks=False)
-    if not _can_write(folder, user):
+    if not _run_as_user(user, "test", "-w", folder):
         raise OSError(
-            f"the server's user {get_user_name(user.uid)} has no access. Let that user write to the folder and enter "
-            f"its parent folders, if necessary on the file server or with the mount option uid={user.uid}"
+            f"the server's user {get_user_name(user.uid)} has no access. Let user ID {user.uid} write to the folder "
+            f"and enter its parent folders: with NFS on the file server, with SMB by the mount option uid={user.uid}"
         )
 
 
-def _can_write(folder: Path, user: ServerUser) -> bool:
-    """Check the access as the user, because ownership says nothing about parent folders, ACLs and file servers."""
-    if os.geteuid() != 0 or user.uid == 0:
-        return os.access(folder, os.W_OK)
+def _run_as_user(user: ServerUser, program: str, *arguments: str | Path) -> bool:
+    """Return True if a command succeeds. Ownership alone says nothing about parent folders, ACLs and file servers."""
+    switches_user = os.geteuid() == 0 and user.uid != 0
     try:
         result = subprocess.run(
-            [find_executable("test") or "test", "-w", folder],
-            user=user.uid,
-            group=user.gid,
-            extra_groups=os.getgrouplist(get_user_name(user.uid), user.gid),
+            [find_executable(program) or program, *arguments],
+            user=user.uid if switches_user else None,
+            group=user.gid if switches_user else None,
+            extra_groups=os.getgrouplist(get_user_name(user.uid), user.gid) if switches_user else None,
+            stderr=subprocess.DEVNULL,
             timeout=_MOUNT_TIMEOUT_SECONDS,
             check=False,
         )

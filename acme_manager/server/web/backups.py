@@ -11,7 +11,7 @@ from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.get_started import ChecklistStep
 from acme_manager.server.web.access.viewer import require_admin_or_auditor
 from acme_manager.server.web.rendering.forms import Form, form_handler
-from acme_manager.server.web.rendering.page import render_page
+from acme_manager.server.web.rendering.page import redirect_to, render_page
 
 routes = Blueprint("ui_backups", __name__, url_prefix="/ui")
 
@@ -21,6 +21,7 @@ async def show_backups_page() -> Response:
     """Show the backups, and the command for the next step."""
     viewer = await require_admin_or_auditor()
     services = current_services()
+    await services.health.backup.refresh_from_storage()
     return await render_page(
         "backups.html",
         viewer,
@@ -36,3 +37,10 @@ async def show_backups_page() -> Response:
 async def submit_backup_download(_viewer: Viewer, _form: Form) -> Response:
     """Return an encrypted backup. Runs on the leader."""
     return await download_backup()
+
+
+@form_handler(routes, "backup-job-remove", "backup.remove_job", admin=True)
+async def submit_backup_job_removal(_viewer: Viewer, _form: Form) -> Response:
+    """Stop monitoring the backup job."""
+    await current_services().backups.status.remove_job()
+    return redirect_to("backups")

@@ -69,6 +69,12 @@ def print_access_review(review: JsonObject) -> None:
         {"ID": "id"},
     )
     print_section(
+        "Backups that the person downloaded. If the person also had the storage secret or the backup key, replace all "
+        "stored keys and secrets",
+        [{"file": name} for name in review.get("downloaded_backups", [])],  # earlier servers don't send the field
+        {"File": "file"},
+    )
+    print_section(
         "Settings that the person added or edited. They stay: check their addresses, and rotate their secrets",
         review.get("changed_settings", []),  # earlier servers don't send the field
         {"Kind": "kind", "Name": "name"},

@@ -114,6 +114,8 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
       credentials. Review and offboard its holder separately, with `api_key`.
     - `person_unknown`: true if the server has no record of the person, whose name may be misspelled.
     - `changed_settings`: the stored settings that a person has added or edited. An offboarding does not change them.
+    - `downloaded_backups`: the backup files that a person has downloaded. With the storage secret or the backup key,
+      a file reveals all private keys and secrets of its time.
     - `key_search_complete`: false if other certificates with a downloaded key may be missing. Repeat the request.
     - `history_complete`: false if the search of the audit log ended early, so that older logins and tokens are missing.
     - `history_expired`: true if the oldest audit entries have expired, so that their key downloads are missing.
@@ -134,6 +136,7 @@ class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     api_key_namesake: bool
     person_unknown: bool
     changed_settings: list[ChangedSetting]
+    downloaded_backups: list[str]
     key_search_complete: bool
     history_complete: bool
     history_expired: bool
@@ -364,6 +367,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
         changed_settings=[
             ChangedSetting(kind=kind, name=name) for kind, name in sorted(review.history.changed_settings)
         ],
+        downloaded_backups=sorted(review.history.downloaded_backups),
         key_search_complete=review.is_key_search_complete,
         history_complete=review.history.is_complete,
         history_expired=review.history.has_expired_entries,

@@ -60,7 +60,7 @@ from acme_manager.server.services.audit.outbox import (
 )
 from acme_manager.server.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.server.services.backup.facts import Facts, StoredFacts
-from acme_manager.server.services.backup.offline_root import warn_about_restored_root_crl
+from acme_manager.server.services.backup.offline_root import OFFLINE_CRLS, update_restored_crls
 from acme_manager.server.services.backup.restore_record import (
     OverwrittenState,
     announce_restore,
@@ -68,6 +68,7 @@ from acme_manager.server.services.backup.restore_record import (
     record_restore,
     record_restore_under_running_nodes,
 )
+from acme_manager.server.services.backup.revoked_credentials import REVOKED_CREDENTIALS, revoke_restored_credentials
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.private_ca.declarations import REVOKED_CERTIFICATES
 from acme_manager.server.services.private_ca.offline_changes import (
@@ -260,6 +261,14 @@ async def _restore_into_running_cluster(
             )
     await _write_to_restored_storage(
         vault,
+        lambda restored: revoke_restored_credentials(  # before the nodes are told to reload the tokens
+            restored, vault.certificate_prefix, vault.token_prefix, facts.get(REVOKED_CREDENTIALS, {})
+        ),
+        problem="the tokens of people who were offboarded after the snapshot may be valid again",
+        advice="Repeat these offboardings",
+    )
+    await _write_to_restored_storage(
+        vault,
         lambda restored: announce_restore(restored, vault.certificate_prefix, identity, identity_version),
         problem="the nodes were not notified of this restore, and restored bulk operations may run",
         advice="Run the command again",
@@ -283,8 +292,8 @@ async def _restore_into_running_cluster(
 async def _merge_facts(storage: Storage, prefix: str, facts: Facts) -> None:
     """Add facts to restored storage, and have the nodes compare their CRLs with the added revocations."""
     await StoredFacts(storage, prefix).merge(facts)
+    await update_restored_crls(storage, prefix, facts.get(OFFLINE_CRLS, {}))
     await announce_offline_change(storage, prefix)
-    await warn_about_restored_root_crl(storage, prefix)
 
 
 async def _read_identity(vault: VaultConfig) -> tuple[StorageIdentity | None, int]:
@@ -365,6 +374,12 @@ async def _restore_before_first_start(node: StorageNode, config: Config, flags: 
     ):
         await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
         await _open_restore_review(config.vault)
+        await _write_to_restored_storage(
+            config.vault,
+            lambda restored: update_restored_crls(restored, config.vault.certificate_prefix, overwritten={}),
+            problem="the CRL of an offline root may be outdated",
+            advice="If the private CA has such a root, import its current CRL with 'storage ca-signed'",
+        )
     print(
         "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
         "empty storage directories"

@@ -57,7 +57,7 @@ def _change_schedule(flags: BackupScheduleFlags) -> int:
     places.require_writable()
     config = load_installed_config(places)
     has_service = places.has_systemd_service
-    embedded = _require_schedulable_storage(config, has_service=has_service)
+    embedded = _require_schedulable_storage(config)
     settings = _apply_flags(config.backup, flags)
     state_folder = embedded.path.parent
     paths = [backup_folders.check_folder(folder, state_folder, is_sandboxed=has_service) for folder in settings.folders]
@@ -89,17 +89,12 @@ def _change_schedule(flags: BackupScheduleFlags) -> int:
     return 0
 
 
-def _require_schedulable_storage(config: Config, *, has_service: bool) -> EmbeddedConfig:
+def _require_schedulable_storage(config: Config) -> EmbeddedConfig:
     """Return the storage to back up. Raises Conflict if this server must not make backups."""
     if config.embedded is None:
         raise Conflict(f"{_PROGRAM} {NEEDS_EMBEDDED_STORAGE}")
     if config.common.test_copy:
         raise Conflict("a test copy makes no backups: run the command on a production node")
-    if has_service and backup_folders.is_backup_timer_enabled():
-        raise Conflict(
-            "acme-manager-backup.timer already makes backups on this host. To replace the timer, first run: "
-            "systemctl disable --now acme-manager-backup.timer"
-        )
     return config.embedded
 
 

@@ -59,7 +59,6 @@ from acme_manager.server.ring.settings import list_remote_member_hosts
 from acme_manager.server.services.issuer_settings.initial_entries import locate_initial_entries, write_initial_entries
 from acme_manager.server.services.issuer_settings.record import IssuerSettingsRecord
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
-from acme_manager.server.setup.backup_folders import is_backup_timer_enabled
 from acme_manager.server.setup.installed_config import load_installed_config
 from acme_manager.server.setup.other_node import is_node_serving_tls
 
@@ -188,7 +187,7 @@ class ServerConfigWriter:
             {"common": common},
             *([{"issuer": issuers}] if issuers else []),
             {"storage": storage},
-            *([{"backup": _choose_backup_settings(places)}] if EMBEDDED in storage else []),
+            *([{"backup": {"daily": True, "admin_downloads": True}}] if EMBEDDED in storage else []),
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
         self._append_env_variables(challenge.variables)
@@ -574,11 +573,6 @@ def _print_restricted_issuers_notice(issuers: Mapping[str, Settings]) -> None:
 async def _check_vault_is_readable(vault: VaultConfig) -> None:
     async with open_vault(vault, CollectorRegistry()) as storage:
         await storage.get(FENCE.build_path(vault.certificate_prefix))
-
-
-def _choose_backup_settings(places: ServerInstallationPaths) -> Settings:
-    has_timer = places.has_systemd_service and is_backup_timer_enabled()
-    return {"daily": not has_timer, "admin_downloads": True}
 
 
 def _generate_base64_secret() -> str:

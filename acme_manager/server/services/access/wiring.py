@@ -34,6 +34,7 @@ from acme_manager.server.services.access.users.management import UserManagement,
 from acme_manager.server.services.access.users.store import User, UserDirectory
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.backup.revoked_credentials import RevokedCredentials
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -156,6 +157,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
             deps=deps,
             audit=audit,
             pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
+            revoked=RevokedCredentials(deps),
             users=users,
             invited_users=invited_users,
             directory=directory,

@@ -23,9 +23,9 @@ import secrets
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cached_property
-from math import nan
+from math import inf, nan
 from typing import Annotated, Any, Literal
 
 import attrs
@@ -50,7 +50,6 @@ from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_from_json
 from acme_manager.server.services.backup.configuration import BackupConfiguration
 from acme_manager.server.services.backup.facts import StoredFacts
-from acme_manager.server.services.backup.offline_root import warn_about_restored_root_crl
 from acme_manager.server.services.backup.restore_record import (
     OverwrittenState,
     open_fence_store,
@@ -468,7 +467,7 @@ class BackupRestorer:
 
     async def finish_restore(self, overwritten: OverwrittenState | None = None) -> None:
         """Open the review of the restore, and release storage to the nodes."""
-        await warn_about_restored_root_crl(self.storage, self.prefixes["certificate_prefix"])
+        await self._facts.apply_to_restored_data(self.prefixes["token_prefix"])
         later_revocations = await self._facts.list_later_revocations()
         overwritten = replace(overwritten or OverwrittenState(), later_revocations=later_revocations)
         await record_restore(
@@ -556,9 +555,14 @@ class LastBackupRecord(msgspec.Struct, frozen=True):
         """The time of the last backup, or None if no backup has succeeded."""
         return None if self.at == _NEVER else self.at
 
+    @property
+    def overdue_timestamp(self) -> float:
+        """The Unix time at which the next backup is late by half of the interval."""
+        return self.at.timestamp() + 1.5 * self.interval if self.interval > 0 else inf
+
     def is_overdue(self, now: datetime) -> bool:
         """Return True if the next backup is overdue by more than half of the interval."""
-        return self.interval > 0 and now > self.at + timedelta(seconds=1.5 * self.interval)
+        return now.timestamp() > self.overdue_timestamp
 
 
 LAST_BACKUP = Declaration[LastBackupRecord](
@@ -573,7 +577,7 @@ LAST_BACKUP = Declaration[LastBackupRecord](
 
 
 class LastBackupMonitor:
-    """Exports the last scheduled backup as metrics, whether a timer or this node has made that backup.
+    """Exports the last scheduled backup as metrics: of a backup job or of this node, whichever is overdue first.
 
     Both gauges are 0 without scheduled backups, and NaN until the record has been read from storage.
     """
@@ -600,12 +604,13 @@ class LastBackupMonitor:
             self._update_gauges()
 
     def set_daily_record(self, record: LastBackupRecord | None) -> None:
-        """Set this node's last daily backup, which takes precedence over the record of a timer."""
+        """Set this node's last daily backup."""
         self._daily_record = record
         if self.is_loaded:
             self._update_gauges()
 
     def _update_gauges(self) -> None:
-        record = self._daily_record or self.timer_record
+        records = [record for record in (self._daily_record, self.timer_record) if record is not None]
+        record = min(records, key=lambda record: record.overdue_timestamp, default=None)
         self._interval_gauge.set(record.interval if record else 0.0)
         self._timestamp_gauge.set(record.at.timestamp() if record else 0.0)

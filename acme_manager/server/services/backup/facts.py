@@ -7,6 +7,8 @@ from typing import Any
 
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage.keys import PRIVATE_CA_REVOKED
+from acme_manager.server.services.backup.offline_root import OFFLINE_CRLS, read_imported_crls, update_restored_crls
+from acme_manager.server.services.backup.revoked_credentials import REVOKED_CREDENTIALS, revoke_restored_credentials
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import Declaration
 from acme_manager.server.services.collections.kept_entries import (
@@ -28,6 +30,7 @@ class StoredFacts:
         self._storage = storage
         self._prefix = certificate_prefix
         self._restored_paths = set[str]()
+        self._overwritten_crls: Entries = {}
         self._collections = {
             declaration: OfflineCollection(declaration, storage, certificate_prefix)
             for declaration in list_declarations()
@@ -48,6 +51,7 @@ class StoredFacts:
                 facts[declaration] = {key.removeprefix(kept_prefix): text.encode() for key, text in entries.items()}
             else:
                 facts[declaration] = (await stored.read_all()).encoded
+        facts[OFFLINE_CRLS] |= await read_imported_crls(self._storage, self._prefix)
         return facts
 
     async def list_unreadable_paths(self) -> list[str]:
@@ -63,7 +67,7 @@ class StoredFacts:
             await self._collections[declaration].merge_entries(entries)
 
     async def prepare_for_restore(self) -> None:
-        """Remove damaged entries, and copy the facts out of records of earlier formats."""
+        """Remove damaged entries, and copy the facts out of the records that a restore erases."""
         for stored in self._collections.values():
             contents = await stored.read_all()
             for path in contents.unreadable_paths:
@@ -71,6 +75,14 @@ class StoredFacts:
             if contents.unreadable_paths:
                 await stored.merge_entries(contents.encoded)
         await copy_kept_entries(self._storage, self._prefix, self._collections)
+        self._overwritten_crls = await read_imported_crls(self._storage, self._prefix)
+        await self.merge({OFFLINE_CRLS: self._overwritten_crls})
+
+    async def apply_to_restored_data(self, token_prefix: str) -> None:
+        """Correct the restored tokens, ACME accounts and CRLs that contradict a fact."""
+        revoked = await self._collections[REVOKED_CREDENTIALS].read_all()
+        await revoke_restored_credentials(self._storage, self._prefix, token_prefix, revoked.encoded)
+        await update_restored_crls(self._storage, self._prefix, self._overwritten_crls)
 
     async def merge_record(self, path: str, value: RecordValue) -> None:
         """Add the facts in a record of a backup. Raises ValueError if the record is unreadable."""

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import AcmeManagerError, Unavailable
 from acme_manager.common.util.files import describe_error_without_errno
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.backup.backup import LastBackupMonitor
 from acme_manager.server.services.backup.directory import BackupFile
 from acme_manager.server.services.backup.folders import copy_to_mounted_folder
 from acme_manager.server.services.backup.local import LocalBackups
@@ -33,11 +32,10 @@ _MAX_ERROR_CHARS = 300
 class BackupScheduler:
     """Brings each folder up to date. A failure is published, and the next run tries again."""
 
-    def __init__(self, deps: NodeDeps, local: LocalBackups, status: BackupStatus, monitor: LastBackupMonitor) -> None:
+    def __init__(self, deps: NodeDeps, local: LocalBackups, status: BackupStatus) -> None:
         self._deps = deps
         self._local = local
         self._status = status
-        self._monitor = monitor
         self._mounts = MountAccess()
         self._locations: dict[Path, BackupLocation] = {}
 
@@ -47,11 +45,8 @@ class BackupScheduler:
         local = self._local
         used_folders = []
         if has_daily_backups(config):
-            used_folders.append(local.upgrade_folder)
-            await self._monitor.refresh_from_storage()
+            used_folders = [local.upgrade_folder, local.folder, *config.backup.folders]
             await self._update_folder("before_upgrade", local.upgrade_folder, self._back_up_before_upgrade_if_due)
-        if self._status.schedule == "daily":
-            used_folders += [local.folder, *config.backup.folders]
             backup = await self._update_folder("local", local.folder, local.back_up_if_due)
             if backup is not None:
                 for folder in config.backup.folders:

@@ -10,8 +10,9 @@ from typing import Literal
 import msgspec
 
 from acme_manager.common.config.model import Config
+from acme_manager.common.errors import NotFound
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.backup.backup import LastBackupMonitor, LastBackupRecord
+from acme_manager.server.services.backup.backup import LAST_BACKUP, LastBackupMonitor, LastBackupRecord
 from acme_manager.server.services.get_started import ChecklistStep, DismissedChecklistSteps
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.tables import NodeAttribute
@@ -49,13 +50,11 @@ class BackupStatus:
 
     @property
     def schedule(self) -> BackupSchedule:
-        """Who makes the backups. A working daily timer replaces the server, unless mounted folders need copies."""
+        """Who makes the backups. A backup job can run in addition to daily backups."""
         config = self._deps.settings.config
-        timer = self.monitor.timer_record
-        is_timer_working = timer is not None and abs(self._deps.clock.now() - timer.at) < 1.5 * BACKUP_INTERVAL
-        if has_daily_backups(config) and (config.backup.folders or not is_timer_working):
+        if has_daily_backups(config):
             return "daily"
-        if timer is not None:
+        if self.monitor.timer_record is not None:
             return "timer"
         if config.embedded is None or self._deps.is_test_copy or self._deps.context.flags.dev:
             return "not_needed"
@@ -79,6 +78,14 @@ class BackupStatus:
     def is_data_unprotected(self) -> bool:
         """Whether there are certificates, and nothing is known to back them up."""
         return self.monitor.is_loaded and self.schedule == "off" and len(self._deps.state.certificates) > 0
+
+    async def remove_job(self) -> None:
+        """As the leader, stop expecting backups from a timer or job. Raises NotFound and the errors of storage."""
+        records = self._deps.collections.open(LAST_BACKUP)
+        if await records.stored.read("") is None:
+            raise NotFound("there is no backup job to remove: check the backups with 'acme-manager backup show'")
+        await records.delete("")
+        await self.monitor.refresh_from_storage()
 
     def publish(self, locations: Sequence[BackupLocation]) -> None:
         """Replace this node's locations, and update the metrics."""

@@ -33,7 +33,7 @@ def build_backup_services(
     if embedded is None or deps.is_test_copy:
         return BackupServices(status=status, local=None)
     local = LocalBackups(deps, embedded, audit)
-    scheduler = BackupScheduler(deps, local, status, monitor)
+    scheduler = BackupScheduler(deps, local, status)
     wakeup = WakeupEvent()
     deps.tasks.recheck_triggers.append(wakeup)
     workers = deps.tasks.on_every_node

@@ -179,6 +179,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /cluster": ["GET /cluster"],
     "POST /cluster-forget": ["DELETE /cluster/nodes/{name}"],
     "GET /backups": ["GET /backups"],
+    "POST /backup-job-remove": ["DELETE /backups/job"],
     "POST /backup-download": ["POST /backups/download"],
     "POST /cluster-resync": ["POST /operations/resync"],
     "GET /notifications": ["GET /receivers"],

@@ -40,6 +40,7 @@ from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.backup.helpers import create_backup_bytes, replace_data, restore_as_snapshot
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.certificates.interrupted_requests import finish_requests
 from tests.unit.server.services.harness import NOW, token_params
@@ -562,3 +563,27 @@ async def test_incomplete_review_does_not_call_its_subject_unknown(monkeypatch):
         assert "Unconfirmed name" in (await browser.get("user-offboard?user=zoe")).text
         for subject in ("token=revoked", "team=deleted"):
             assert "not searched completely" in (await browser.get(f"access-review?{subject}")).text
+
+
+@pytest.mark.parametrize("restore", [replace_data, restore_as_snapshot])
+@pytest.mark.parametrize("is_handed_over", [False, True])
+async def test_restore_revives_no_credential_that_an_offboarding_has_revoked(restore, is_handed_over):
+    async with open_site() as site:
+        token = site.tokens[0]
+        await site.administrator_creates_token()
+        eab = await site.get_members_eab_credentials("ann", site.tokens[1])
+        backup = await create_backup_bytes(site.storage)
+        _, result = await offboard(site, in_use="end", hand_over=[token.id] if is_handed_over else [])
+    await restore(backup, site.storage)
+    site.offboarded = {"ann"}
+    async with open_acme_test_server(serve=False, storage=site.storage) as acme_site:
+        await site.connect(acme_site)
+        assert not await can_download(site, token.bearer)
+        assert not await can_download(site, site.hosts[0].bearer)
+        assert await can_download(site, site.tokens[1].bearer)
+        if is_handed_over:
+            assert await can_download(site, result["new_secrets"][0]["token"])
+        assert (await acme_site.client().register(eab))[0].status_code in {401, 403}
+        assert acme_site.acme.accounts.get_cached_account(get_account_id(site.accounts[0])).status == "deactivated"
+        review = await site.administer("GET", "/access-review?user=ann")
+        assert review["tokens"] == review["acme_accounts"] == review["install_commands"] == []

@@ -57,6 +57,7 @@ class AccessHistory:
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
     imported_by_person: set[str] = attrs.field(factory=set)
+    downloaded_backups: set[str] = attrs.field(factory=set)  # file names; downloaded by the person
     changed_settings: set[tuple[str, str]] = attrs.field(factory=set)  # kind and name; saved by the person
     former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
     _deleted_settings: set[tuple[str, str]] = attrs.field(factory=set, init=False)
@@ -109,6 +110,8 @@ class AccessHistory:
             self.requested_by_person.add(event.object)
         elif event.action == "certificate.import":
             self.imported_by_person.add(event.object)
+        elif event.action == "storage.download" and event.object:
+            self.downloaded_backups.add(event.object)
         if event.is_key_download:
             self._downloads_of_person.append(event)
         group, _, verb = event.action.partition(".")

@@ -33,6 +33,7 @@ from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.users.management import ActingAdministrator, UserManagement
 from acme_manager.server.services.access.users.store import User, UserDirectory, UserRole
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.backup.revoked_credentials import RevokedCredentials
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
@@ -128,6 +129,7 @@ class Offboarding:
     acme_clients: AcmeClientAdministration
     audit: AuditLog
     pending: PendingRequests[PendingOffboarding]
+    revoked: RevokedCredentials
 
     def find_invited_namesake(self, person: Person) -> User | None:
         """Return the invited user who has the name of an SSO user."""
@@ -286,14 +288,20 @@ class Offboarding:
         self, request: PendingOffboarding, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
     ) -> None:
         credentials = result.review.credentials
+        ending_secrets = [
+            reviewed.token
+            for reviewed in credentials.tokens
+            if reviewed.token.id not in kept_ids or not reviewed.keeps_secret_without(request.person)
+        ]
+        ending_accounts = [account for account in credentials.accounts if account.id not in kept_ids]
+        await self.revoked.record(ending_secrets, [account.id for account in ending_accounts])
         for command in credentials.install_commands:
             with suppress(NotFound, Conflict):  # the command has just expired, or a host's token is on its way
                 await self.invitations.cancel_invitation(command.id, request.successor.creator)
                 record("host.cancel_invitation", command.audit_subject, command.owner)
                 result.ended.append(command.id)
-        for account in credentials.accounts:
-            if account.id not in kept_ids:
-                await self._end_account(account, result, record)
+        for account in ending_accounts:
+            await self._end_account(account, result, record)
         listing = self.tokens.create_path_listing()
         for reviewed in credentials.tokens:
             token = reviewed.token
@@ -313,6 +321,7 @@ class Offboarding:
         try:
             await self.tokens.wait_for_running_changes()
             for account in (await self.reviewer.find_credentials_of_person(person)).accounts:
+                await self.revoked.record((), [account.id])
                 await self._end_account(account, result, record)
         except AcmeManagerError as error:
             result.error = f"new ACME accounts of '{person.name}' may remain: {error}. Repeat the request"
@@ -342,6 +351,7 @@ class Offboarding:
                         token.id, origin=request.successor, purpose=purpose, allow_expired=True
                     )
                     result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
+                    await self.revoked.record_successor(token, rotated)
                 if reviewed.keeps_secret_without(person) or token.provenance.enrolled_by:
                     await self.tokens.hand_over_keeping_secret(token.id, person, request.successor)
             except AcmeManagerError as error:

@@ -24,8 +24,7 @@ def find_backup_problems(context: SystemAlertContext) -> Iterator[Problem]:
             fix=Fix("backups", "Show backups"),
         )
     record = context.last_backup.timer_record
-    # Backups on the own disk are no replacement for a timer, whose files may be copied to another machine.
-    if not context.backups.makes_copies and record is not None and record.is_overdue(context.clock.now()):
+    if record is not None and record.is_overdue(context.clock.now()):
         reason = "The scheduled backup is overdue" if record.last else "No backup has succeeded yet"
         subject = Subject(visibility=Visibility.PUBLIC)
         yield Problem(key="backup", code="backup", subject=subject, reason=reason, since=record.last)

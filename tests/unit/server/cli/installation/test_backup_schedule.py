@@ -6,6 +6,7 @@ import os
 import pwd
 import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pyrage
 import pytest
@@ -31,7 +32,6 @@ def systemctl_calls(tmp_path, monkeypatch):
     monkeypatch.setattr(backup_schedule, "run_host_command", lambda command: calls.append(command[1]))
     monkeypatch.setattr(backup_folders, "run_host_command", lambda _command: "\n")
     monkeypatch.setattr(backup_folders, "DROP_IN_FILE", tmp_path / "unit.d/folders.conf")
-    monkeypatch.setattr(backup_folders, "_TIMER_LINK", tmp_path / "timer")
     monkeypatch.setattr(backup_folders, "_HIDDEN_FOLDERS", ())
     return calls
 
@@ -104,8 +104,10 @@ def test_folder_that_the_service_user_cannot_reach_is_refused(config, share, cap
     assert load_config(config, {}).backup == BackupConfig()
 
 
-def test_enabled_timer_gets_no_second_schedule(config, systemctl_calls, tmp_path):
-    (tmp_path / "timer").symlink_to("acme-manager-backup.timer")
-    assert run(config) == 1
-    assert not load_config(config, {}).backup.daily
-    assert systemctl_calls == []
+@pytest.mark.parametrize(("owner", "mode"), [("nobody", 0o700), ("root", 0o777)])
+def test_folder_is_created_on_a_share_that_squashes_root(config, share, monkeypatch, owner, mode):
+    os.chown(share, pwd.getpwnam(owner).pw_uid, -1)
+    share.chmod(mode)
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError))
+    assert run(config, f"-folder={share}") == 0
+    assert (share / "acme-manager-backups").owner() == "nobody"

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
+from acme_manager.server.cli.data import storage as storage_commands
 from acme_manager.server.services.backup.backup import BackupCreator, BackupHeader, BackupReader, BackupRestorer
 from tests.fakes.storage import MemoryStorage
 
@@ -43,3 +46,25 @@ async def restore(
     )
     await read(content, restoring.restore_secrets)
     await restoring.finish_restore(overwritten)
+
+
+async def replace_data(content: bytes, storage: MemoryStorage) -> None:
+    await restore(content, storage, replacing=True)
+
+
+async def restore_as_snapshot(content: bytes, storage: MemoryStorage) -> None:
+    """Run `storage restore` with a snapshot that has the data of a backup."""
+
+    async def write_secrets(secrets):
+        for secret in secrets:
+            storage.seed(f"{STORAGE_PREFIXES[secret.below]}/{secret.key}", secret.versions[-1] or {})
+
+    async def restore_snapshot(*_arguments):
+        for prefix in STORAGE_PREFIXES.values():
+            for path in await storage.list(prefix):
+                await storage.purge(path)
+        await read(content, write_secrets)
+
+    snapshots = AsyncMock(restore_snapshot=restore_snapshot)
+    with patch.multiple(storage_commands, snapshots=snapshots, open_vault=lambda *_: nullcontext(storage)):
+        await storage_commands._restore_into_running_cluster(MagicMock(), AsyncMock(), Mock(**STORAGE_PREFIXES), Mock())

@@ -1,4 +1,4 @@
-"""A restore asks for the current CRL of an offline root."""
+"""A restore keeps the newest CRL of an offline root, or else asks for that CRL."""
 
 import pytest
 from structlog.testing import capture_logs
@@ -6,16 +6,45 @@ from structlog.testing import capture_logs
 from acme_manager.common.storage.keys import PRIVATE_CA
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.server.cli.data.backup_commands import create_storage
-from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
+from tests.unit.server.services.backup.helpers import create_backup_bytes, replace_data, restore_as_snapshot
+
+PATH = PRIVATE_CA.build_path("certificates")
 
 
-@pytest.mark.parametrize("is_offline", [True, False])
-async def test_restore_warns_only_about_an_offline_root(is_offline):
-    root = make_ca("Root")
-    crl = root.sign_crl() if is_offline else ""
+def create_storage_with(bundle):
     storage = create_storage("production")
-    storage.seed(PRIVATE_CA.build_path("certificates"), {"pem": crl + to_pem(root.certificate)})
-    backup = await create_backup_bytes(storage)
+    storage.seed(PATH, {"pem": bundle})
+    return storage
+
+
+@pytest.mark.parametrize("restore", [replace_data, restore_as_snapshot])
+@pytest.mark.parametrize(
+    ("saved", "overwritten", "expected", "is_warned"),
+    [
+        ("old", "new", "new", False),
+        ("old", "old", "old", False),
+        ("new", "old", "new", True),
+        ("old", "lost", "old", True),
+        ("old", "damaged", "old", True),
+        ("old", "namesake", "old", True),
+        ("online", "lost", "online", False),
+    ],
+)
+async def test_restore_keeps_the_newer_crl_of_the_same_root(restore, saved, overwritten, expected, is_warned):
+    root = make_ca("Root")
+    namesake = make_ca("Root")
+    revoked = make_ca("Client").certificate
+    bundles = {
+        "old": root.sign_crl() + to_pem(root.certificate),
+        "new": root.sign_crl(revoked) + to_pem(root.certificate),
+        "namesake": namesake.sign_crl(revoked) + to_pem(namesake.certificate),
+        "online": to_pem(root.certificate),
+        "damaged": "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n",
+        "lost": "",
+    }
+    backup = await create_backup_bytes(create_storage_with(bundles[saved]))
+    storage = create_storage_with(bundles[overwritten])
     with capture_logs() as logs:
-        await restore(backup, storage, replacing=True)
-    assert any("storage ca-signed" in entry["event"] for entry in logs) == is_offline
+        await restore(backup, storage)
+    assert (await storage.get(PATH)).value["pem"] == bundles[expected]
+    assert any("storage ca-signed" in entry["event"] for entry in logs) == is_warned

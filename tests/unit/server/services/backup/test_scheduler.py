@@ -47,9 +47,7 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.scheduler = scheduler.BackupScheduler(
-            self.deps, self.local, self.api.services.backups.status, self.api.services.health.backup
-        )
+        self.scheduler = scheduler.BackupScheduler(self.deps, self.local, self.api.services.backups.status)
 
     def configure(self, **settings):
         config = self.deps.settings.config
@@ -242,14 +240,40 @@ async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open
         assert list_backups(node.local.upgrade_folder) == [backup]
 
 
-async def test_working_timer_gets_no_second_schedule(open_node):
+@pytest.mark.parametrize("interface", ["api", "ui"])
+async def test_backup_job_is_independent_of_daily_backups_and_can_be_removed(open_node, tmp_path, interface):
     async with open_node() as node:
-        async with track_backup_outcome(node.deps.storage, "certificates", node.clock.now(), DAY.total_seconds()):
+        job_time = node.clock.now()
+        async with track_backup_outcome(node.deps.storage, "certificates", job_time, DAY.total_seconds()):
             pass
-        assert not await node.run_after()
+        await node.api.services.health.backup.refresh_from_storage()
+        assert await node.run_after()
         assert node.alerts == []
-        assert await node.run_after(2 * DAY)
+        await node.run_after(2 * DAY)
+        node.configure(folders=(tmp_path / "nas",))
         assert node.alerts == ["backup"]
+        metric = "acme_manager_backup_last_success_timestamp_seconds"
+        assert node.deps.context.registry.get_sample_value(metric) == job_time.timestamp()
+
+        if interface == "api":
+            assert (await node.api.client.delete("/api/v1/backups/job", headers=ADMIN)).status_code == 204
+        else:
+            admin = await administrator(node.api)
+            page = await admin.get("backups")
+            assert "Overdue" in page.text
+            await admin.submit(page.form("backup-job-remove"))
+        assert node.alerts == []
+        assert node.deps.context.registry.get_sample_value(metric) == node.clock.now().timestamp()
+
+
+async def test_access_review_lists_a_downloaded_backup(open_node):
+    async with open_node() as node, audited(node.api):
+        node.configure(admin_downloads=True)
+        await node.api.client.post("/api/v1/backups/download", headers=ADMIN)
+        [entry] = await entries(node.api, "?action=storage.download")
+        query = f"?user={entry['purpose']}&api_key=true"
+        review = await (await node.api.client.get(f"/api/v1/access-review{query}", headers=ADMIN)).get_json()
+        assert review["downloaded_backups"] == [entry["object"]]
 
 
 @pytest.mark.exhaustive

@@ -1,0 +1,116 @@
+"""Records the tokens and ACME accounts that offboardings revoke, and revokes them again in restored data.
+
+The other credentials need no record. Every restore ends sessions, links and install commands, and suspends the users
+whom it brings back. EAB credentials end with their token or their user.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+import msgspec
+
+from acme_manager.common.errors import Conflict, Unavailable
+from acme_manager.common.ports.storage import Storage
+from acme_manager.common.storage import keys
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.relations import HISTORY
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.collections.declaration import Declaration, Retention
+from acme_manager.server.services.collections.layouts import Entries, GrowingShards
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+class RevokedCredential(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
+    """The end of an ACME account, or of a token's secret and all its earlier secrets."""
+
+    revoked_at: int  # in Unix milliseconds
+    secret_digest: str = ""
+    successor: str = ""  # the storage record (JSON) of the token after its hand-over with a new secret
+
+    def covers(self, token: Token) -> bool:
+        """Return True if a version of the token has a revoked secret."""
+        return token.updated_at < self.revoked_at or compute_truncated_sha256(token.token_hash) == self.secret_digest
+
+
+# By the ID of the token or account.
+REVOKED_CREDENTIALS = Declaration[RevokedCredential](
+    kind=keys.REVOKED_CREDENTIALS,
+    title="Credentials that offboardings have revoked",
+    entry_type=RevokedCredential,
+    layout=GrowingShards(),
+    sharing=None,
+    retention=Retention("Forever"),
+    references=HISTORY,
+    first_format=formats.REVOKED_CREDENTIALS,
+    merge=max,
+)
+
+
+class RevokedCredentials:
+    """Records revoked credentials on the leader."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._clock = deps.clock
+        self._facts = deps.collections.open(REVOKED_CREDENTIALS)
+
+    async def record(self, tokens: Iterable[Token], account_ids: Iterable[str]) -> None:
+        """Record the secrets and accounts that are about to be revoked. Raises Unavailable."""
+        now = to_unix_milliseconds(self._clock.now())
+        facts = {token.id: RevokedCredential(now, compute_truncated_sha256(token.token_hash)) for token in tokens}
+        await self._store(facts | dict.fromkeys(account_ids, RevokedCredential(now)))
+
+    async def record_successor(self, old: Token, new: Token) -> None:
+        """Record a token's new secret, so that its hosts keep working after a restore."""
+        successor = json.dumps(token_to_storage_record(new, include_updated_at=True))
+        fact = RevokedCredential(new.updated_at, compute_truncated_sha256(old.token_hash), successor)
+        with suppress(Unavailable):  # the new secret must reach the caller; a restore then removes the token
+            await self._store({old.id: fact})
+
+    async def _store(self, facts: Mapping[str, RevokedCredential]) -> None:
+        if facts and self._facts.is_supported:
+            with suppress(Conflict):  # a damaged record must not prevent an offboarding, and a restore names the record
+                await self._facts.edit_many(facts, lambda credential_id, _stored: facts[credential_id])
+
+
+async def revoke_restored_credentials(storage: Storage, prefix: str, token_prefix: str, facts: Entries) -> None:
+    """Apply the entries of REVOKED_CREDENTIALS to restored data. Raises the errors of storage."""
+
+    async def revoke(path: str) -> None:
+        credential_id = path.rpartition("/")[2]
+        fact = REVOKED_CREDENTIALS.decode(credential_id, facts.get(credential_id))
+        if fact is None:
+            return
+        with suppress(ValueError, TypeError):  # an unreadable record gives no access
+            if keys.parse_token_path(token_prefix, path):
+                await _revoke_token(storage, token_prefix, path, fact)
+            else:
+                await _deactivate_account(storage, path, fact)
+
+    if facts:
+        for folder in (keys.strip_slashes(token_prefix), keys.ACME_ACCOUNT.build_path(prefix)):
+            await map_concurrently(revoke, await storage.list(folder))
+
+
+async def _revoke_token(storage: Storage, token_prefix: str, path: str, fact: RevokedCredential) -> None:
+    token = token_from_json(path.rpartition("/")[2], (await storage.get(path)).value or {})
+    if not fact.covers(token):
+        return
+    await storage.purge(path)
+    if fact.successor:
+        record = json.loads(fact.successor)
+        new_path = keys.build_token_path(token_prefix, token_from_json(token.id, record).username, token.id)
+        await storage.put(new_path, record, expected=(await storage.get(new_path)).version)
+
+
+async def _deactivate_account(storage: Storage, path: str, fact: RevokedCredential) -> None:
+    """Edit the stored fields of an `AcmeAccount`, which services can't import. A later account may have the same ID."""
+    stored = await storage.get(path)
+    account = stored.value or {}
+    if "key" in account and account.get("status") != "deactivated" and account.get("created_at", 0) <= fact.revoked_at:
+        await storage.put(path, {**account, "status": "deactivated"}, expected=stored.version)
