@@ -44,7 +44,7 @@ OFFLINE_CRLS = Declaration[OfflineCrl](
     entry_type=OfflineCrl,
     layout=RecordPerKey(field=None),
     sharing=None,
-    retention=Retention("Until replaced by a newer CRL"),
+    retention=Retention("Forever; the newest CRL of each root"),
     references=HISTORY,
     merge=_choose_newest,
 )

@@ -56,7 +56,9 @@ async def test_restore_keeps_every_kind_of_fact(sample):
 
 async def test_interrupted_restore_merges_differently_split_shards_and_replaces_damage(monkeypatch):
     sample = Sample(declare_notes(OnRestore.MERGE, layout=GrowingShards(200)), lambda _key, number: Note(number))
-    monkeypatch.setattr(facts, "list_declarations", lambda: [sample.declaration])
+    monkeypatch.setattr(
+        facts, "list_declarations", lambda: [sample.declaration, facts.OFFLINE_CRLS, facts.REVOKED_CREDENTIALS]
+    )
     source = create_storage("production")
     earlier = {f"key{number}": 1 for number in range(40)}
     await store_sample_records(source, sample, earlier)

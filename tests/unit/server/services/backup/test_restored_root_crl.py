@@ -33,11 +33,10 @@ def create_storage_with(bundle):
 async def test_restore_keeps_the_newer_crl_of_the_same_root(restore, saved, overwritten, expected, is_warned):
     root = make_ca("Root")
     namesake = make_ca("Root")
-    revoked = make_ca("Client").certificate
     bundles = {
         "old": root.sign_crl() + to_pem(root.certificate),
-        "new": root.sign_crl(revoked) + to_pem(root.certificate),
-        "namesake": namesake.sign_crl(revoked) + to_pem(namesake.certificate),
+        "new": root.sign_crl(7) + to_pem(root.certificate),
+        "namesake": namesake.sign_crl(7) + to_pem(namesake.certificate),
         "online": to_pem(root.certificate),
         "damaged": "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n",
         "lost": "",

@@ -15,8 +15,9 @@ import pytest
 
 from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import EmbeddedConfig, StorageSecret
-from acme_manager.common.config.model import Flags
+from acme_manager.common.config.model import ApiKey, Flags
 from acme_manager.common.errors import StorageUnavailable
+from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.backup import folders, scheduler
@@ -28,6 +29,7 @@ from acme_manager.server.services.settings import Settings
 from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services import harness
+from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import Form, administrator
 
 SECRET = StorageSecret(bytes(32))
@@ -269,9 +271,11 @@ async def test_backup_job_is_independent_of_daily_backups_and_can_be_removed(ope
 async def test_access_review_lists_a_downloaded_backup(open_node):
     async with open_node() as node, audited(node.api):
         node.configure(admin_downloads=True)
-        await node.api.client.post("/api/v1/backups/download", headers=ADMIN)
+        api_keys = [ApiKey(hash=hash_secret("key-of-ann"), purpose="ann"), *node.deps.settings.config.common.api_keys]
+        configure_common(node.api.services, api_keys=tuple(api_keys))
+        await node.api.client.post("/api/v1/backups/download", headers={"X-API-Key": "key-of-ann"})
         [entry] = await entries(node.api, "?action=storage.download")
-        query = f"?user={entry['purpose']}&api_key=true"
+        query = "?api_key=ann"
         review = await (await node.api.client.get(f"/api/v1/access-review{query}", headers=ADMIN)).get_json()
         assert review["downloaded_backups"] == [entry["object"]]
 

@@ -79,6 +79,8 @@ def test_facts_are_shared_unless_their_service_restores_them_after_a_rollback() 
         keys.REPLACED_API_KEYS,  # every node calls `remember_fact`
         keys.PRIVATE_CA_REVOKED,  # private_ca/recovery.py
         keys.CA_CRL_ADDITION,  # private_ca/recovery.py
+        keys.CA_OFFLINE_CRL,  # only the restore commands apply these two kinds (backup/facts.py)
+        keys.REVOKED_CREDENTIALS,
     }, "share the facts: a rollback removes a fact of which no node has a copy"
 
 
@@ -89,6 +91,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/access/approvals/store.py",
         "server/services/hosts/reports/registry.py",
         "server/services/activity/usage_gap.py",
+        "server/services/backup/status.py",  # only imports state.tables
         "server/services/certificate_store/versions.py",
         "server/services/certificates/disclosures.py",
         "server/services/certificates/pending_moves.py",
