@@ -259,7 +259,7 @@ groups:
           description: "Recent certificates and tokens may be lost. /ready and the log of {{ $labels.instance }} list the differences. Certificates and tokens that were deleted or revoked after the snapshot are active again. Delete those certificates, and revoke those tokens. Renewals and new certificates from after the snapshot are lost: renew, request or import those certificates again."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-was-restored-from-a-snapshot'
 
-      # Both metrics are 0 unless `acme-manager-server backup` runs regularly, with --backup.interval.
+      # Both metrics are 0 without daily backups or a backup job with --backup.interval.
       - alert: BackupMissing
         expr: |
           time() - max by (job) (acme_manager_backup_last_success_timestamp_seconds)
