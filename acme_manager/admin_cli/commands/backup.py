@@ -8,7 +8,8 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.confirmation import dry_run_option, end_if_dry_run
+from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_section
 from acme_manager.admin_cli.session import Session
@@ -51,14 +52,19 @@ def _describe_job(job: JsonObject | None) -> str | None:
 
 
 @group.command("remove-job", examples="acme-manager backup remove-job")
+@dry_run_option
 @click.pass_obj
 def remove_job(session: Session) -> None:
     """Stop monitoring a backup job, such as the systemd timer, that you have turned off.
 
     The job's alert ends. The job's next backup starts the monitoring again.
     """
-    session.admin_client.request("DELETE", "/backups/job")
-    session.print_result({"removed": True}, "The server no longer expects backups from a backup job.")
+    job = session.admin_client.get("/backups").get("job")
+    if job is None:
+        raise CliError("the server lists no backup job: check the backups with `acme-manager backup show`")
+    end_if_dry_run(session, f"Stop monitoring the backup job ({_describe_job(job)})")
+    session.admin_client.delete("/backups/job")
+    session.print_result(job, "The server no longer expects backups from a backup job.")
 
 
 @group.command("download", examples="acme-manager backup download -o acme-manager.age")

@@ -87,6 +87,7 @@ DRY_RUNS = {
     "acme-client deny": ("{pending_account}", ["{pending_account}"], harness.given_pending_account),
     "receiver update": ("pager --min-severity critical", ["-> critical"], harness.given_receiver),
     "receiver delete": ("pager", ["pager"], harness.given_receiver),
+    "backup remove-job": ("", ["last backup: 20"], harness.given_backup_job),
     "cluster remove-node": ("{dead_node}", ["{dead_node}"], None),
     "cluster accept-storage": ("", ["loses every certificate"], None),
     "cluster review-restore": ("--complete", ["{token}"], harness.given_restore),

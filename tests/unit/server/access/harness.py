@@ -48,6 +48,7 @@ from acme_manager.server.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.server.acme_server.eab_key_id import EabKeyId
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.access.tokens.versions import compute_secret_version
+from acme_manager.server.services.backup.backup import track_backup_outcome
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
@@ -518,6 +519,11 @@ async def given_invited_administrator(scene: Scene) -> None:
 
 async def given_offboarded_user(scene: Scene) -> None:
     await scene.services.access.offboarding.users.offboard("leaver", "API key")
+
+
+async def given_backup_job(scene):
+    async with track_backup_outcome(scene.harness.storage, "certificates", scene.services.clock.now(), 86400):
+        pass
 
 
 async def given_restore(scene: Scene) -> None:

@@ -527,7 +527,7 @@ ACCESS_API = (
     Route("GET /api/v1/users/offboarded", OVERSEERS, given=harness.given_offboarded_user, shows="leaver"),
     Route("POST /api/v1/users/readmit", ADMINISTRATOR, json={"user": "leaver"}, given=harness.given_offboarded_user),
     Route("GET /api/v1/backups", OVERSEERS),
-    Route("DELETE /api/v1/backups/job", ADMINISTRATOR, status=404, changes=False),
+    Route("DELETE /api/v1/backups/job", ADMINISTRATOR, given=harness.given_backup_job),
     Route("POST /api/v1/backups/download", ADMINISTRATOR, status=409, changes=False),
     Route("GET /api/v1/get-started", OVERSEERS),
     Route("POST /api/v1/get-started", ADMINISTRATOR, json={"steps": ["dns"]}),
@@ -1068,7 +1068,7 @@ ADMINISTRATION_PAGES = (
     # The provider has no credentials, so the test ends before it sends anything.
     Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
     Route("GET /ui/backups", OVERSEERS),
-    Route("POST /ui/backup-job-remove", ADMINISTRATOR, form={}, status=404, changes=False),
+    Route("POST /ui/backup-job-remove", ADMINISTRATOR, form={}, given=harness.given_backup_job),
     Route("POST /ui/backup-download", ADMINISTRATOR, form={}, status=409, changes=False),
     Route("POST /ui/get-started", ADMINISTRATOR, form={"steps": "dns"}),
     Route("GET /ui/notifications", OVERSEERS),
