@@ -2,6 +2,11 @@
 
 An error raises an alert for a day. A single warning raises none; a recurring warning raises an alert until it stops
 recurring. A line that another alert covers never raises its own.
+
+These alerts are only a safety net: a reload or a restart ends them, and only a recurring line is notified. So a line
+may rely on them only if forgetting it is harmless: the line is logged again whenever the cause has an effect, or the
+server recovers without help, or the line reports a bug. Anything that needs a person even if it never recurs needs an
+alert from state, and `alerted_as`. If the server can't observe the fix, record a follow-up (`FollowUps`).
 """
 
 from __future__ import annotations

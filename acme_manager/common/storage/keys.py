@@ -216,6 +216,8 @@ LEFTOVER_TXT_RECORD = RecordKind("left-records/{digest}", OnRestore.REVERT)
 # Always empty, so listing it is cheap however many secrets there are:
 EMPTY_FOLDER = RecordKind("nothing", OnRestore.OMIT)
 NOTIFICATIONS = RecordKind("notifications", OnRestore.REVERT)  # the alerts for which notifications were sent
+NOTIFICATION_ATTEMPTS = RecordKind("notification-attempts/{shard}", OnRestore.REVERT)
+FOLLOW_UPS = RecordKind("follow-ups/{shard}", OnRestore.KEEP)  # past events that need a person
 SILENCES = RecordKind("silences", OnRestore.KEEP)  # all silences of alerts
 BULK_OPERATION = RecordKind("operations/{id}", OnRestore.KEEP)
 # The UID of the latest team, issuer or DNS credentials with a name:

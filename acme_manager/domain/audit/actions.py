@@ -263,6 +263,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "problem.silence": AuditActionDescription(
         "Silenced an alert", "ID of the silence", "the end, the reason and the alert"
     ),
+    "problem.dismiss": AuditActionDescription("Dismissed an alert", detail="the alert"),
     "problem.unsilence": AuditActionDescription(
         "Ended a silence", "ID of the silence", "the alert, and whether it got worse"
     ),

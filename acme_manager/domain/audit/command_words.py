@@ -16,7 +16,7 @@ _ACTIONS_BY_COMMAND = {
     "acme_client.deny": ("acme_account.refuse",),
     "acme_client.eab": ("token.acme_key",),
     "alert.close": ("problem.end",),
-    "alert.dismiss": ("certificate.dismiss",),
+    "alert.dismiss": ("certificate.dismiss", "problem.dismiss"),
     "alert.open": ("problem.begin",),
     "alert.retry": ("certificate.renew", "certificate.request"),
     "approval.cancel": ("certificate.dismiss",),

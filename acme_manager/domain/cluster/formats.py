@@ -127,6 +127,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 34 | certificates in host reports can have `not_after`; older nodes ignore the field, and estimate the expiry |
 | 35 | reports have `verified_sites`, which become automatic endpoints; older leaders would not check them |
 | 35 | host reports identify their machine; older leaders would put two machines with one name back into one row |
+| 35 | `follow-ups/` and `notification-attempts/`, from which alerts follow; older leaders would not update them |
 | 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
 | 35 | `revoked-credentials/`; an older leader would not record what its offboardings revoke |
 """
@@ -227,6 +228,7 @@ MACHINE_IDENTIFIERS = 35
 HOST_MIGRATIONS = 35
 TRUST_INSTALL_COMMANDS = 35
 REVOKED_CREDENTIALS = 35
+ALERT_RECORDS = 35
 NEWEST = 35
 
 RECORD_OWNER = ".acme-manager"

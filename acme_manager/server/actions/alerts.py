@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from acme_manager.common.errors import CertificateExists, CertificateNotFound, NotFound, OperationInProgress
+from acme_manager.common.errors import CertificateExists, CertificateNotFound, Conflict, NotFound, OperationInProgress
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
@@ -28,7 +28,7 @@ from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.alerts.fixes.certificate_fix import is_dismissible
 from acme_manager.server.services.alerts.grouping import (
     CertificateCase,
@@ -38,6 +38,7 @@ from acme_manager.server.services.alerts.grouping import (
 from acme_manager.server.services.alerts.health.forecasts import explain_outage
 from acme_manager.server.services.alerts.problem_list import ProblemList
 from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.alerts.rules.follow_up_alerts import FollowUpFacts
 from acme_manager.server.services.alerts.rules.host_alerts import limit_host_alerts
 from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
@@ -274,6 +275,25 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateCas
 
     allowed = [case for case in cases if can_dismiss(viewer, case)]
     return sum(await map_concurrently(dismiss_case, allowed))
+
+
+def is_follow_up(alert: ActiveAlert) -> bool:
+    """Return True if an alert is about a past event, and lasts until an administrator dismisses it."""
+    return isinstance(alert.roots[0].facts, FollowUpFacts)
+
+
+async def dismiss_follow_up_with_audit(viewer: Viewer, alert: ActiveAlert) -> None:
+    """End an alert about a past event. Raises Conflict for other alerts, and as `Viewer.require_admin` does.
+
+    An owner's token is not enough, because whoever has stolen a key may have that token too.
+    """
+    current_request().audit_action = "problem.dismiss"
+    viewer.require_admin()
+    facts = alert.roots[0].facts
+    if not isinstance(facts, FollowUpFacts):
+        raise Conflict("this alert can't be dismissed: the alert ends when its cause is fixed")
+    current_request().set_audit_detail(alert.summary.title)
+    await current_services().alerts.collector.follow_ups.dismiss(facts.id)
 
 
 def rank_alert_urgency(alert: ActiveAlert, forecast: OutageForecast) -> tuple[bool, float, int]:

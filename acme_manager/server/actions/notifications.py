@@ -17,7 +17,7 @@ from acme_manager.domain.notifications.receiver_urls import ReceiverType, descri
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.notifiers.send import normalize_apprise_url
-from acme_manager.server.services.notifications.notifier import NotificationAttempt
+from acme_manager.server.services.activity.notification_attempts import NotificationAttempt
 from acme_manager.server.services.notifications.stored_receiver import (
     StoredReceiver,
     is_paused,
@@ -120,7 +120,7 @@ async def save_receiver_with_audit(
     `get_params` receives the current receiver. Raises the errors of `ReceiverStore.save_receiver`.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
-    previous = None
+    previous: StoredReceiver | None = None
 
     def build_receiver(current: StoredReceiver | None) -> StoredReceiver:
         nonlocal previous
@@ -132,7 +132,8 @@ async def save_receiver_with_audit(
             raise InvalidRequest(str(error), error.where, all_errors) from None
 
     receiver = await current_services().receivers.save_receiver(name, build_receiver)
-    current_services().notifier.forget_receiver(name)
+    if previous is None or (previous.to, previous.signing_secret) != (receiver.to, receiver.signing_secret):
+        current_services().notifier.forget_receiver(name)
     current_request().set_audit_detail(describe_save(_describe_change(previous, receiver), is_new=previous is None))
     return receiver, previous is None
 
@@ -162,7 +163,7 @@ async def delete_receiver_with_audit(name: str) -> None:
 
 def build_receiver_response(receiver: NotificationReceiver) -> ReceiverResponse:
     """Return a receiver's settings without secrets, and its last delivery."""
-    last_attempt = current_services().notifier.last.get(receiver.name)
+    last_attempt = current_services().notifier.get_last_attempt(receiver.name)
     return ReceiverResponse(
         name=receiver.name,
         source="storage" if isinstance(receiver, StoredReceiver) else "config",

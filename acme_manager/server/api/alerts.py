@@ -28,10 +28,12 @@ from acme_manager.server.actions.alerts import (
     collect_all_visible_alerts,
     compute_alert_id,
     dismiss_failed_requests,
+    dismiss_follow_up_with_audit,
     find_certificate_to_restore,
     find_issuer_to_leave,
     find_permitted_steps,
     find_visible_alert,
+    is_follow_up,
     is_outage_confirmed,
 )
 from acme_manager.server.actions.certificates.details import audit_and_require_scope
@@ -180,7 +182,8 @@ async def retry_alert(id: str) -> Response:
     and also `create` to repeat a request for a new certificate. A failed edit can't be repeated: check `skipped`.
     """
     viewer = await require_viewer()
-    group = await _find_group_for_action(viewer, id, Scope.UPDATE)
+    alert = await find_visible_alert(await collect_all_visible_alerts(viewer), id)
+    group = _find_group_for_action(viewer, alert, Scope.UPDATE)
     if not group.retryable_cases:
         raise _build_unavailable_action_error(id)
     return json_response(await retry_failed_certificates(viewer, group.cases), 202)
@@ -190,12 +193,17 @@ async def retry_alert(id: str) -> Response:
 @describe_route({200: CertificateCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
 @runs_on_leader("certificate.dismiss")
 async def dismiss_alert(id: str) -> Response:
-    """Dismiss the failed requests of an alert.
+    """Dismiss the failed requests of an alert, or an alert about a past event.
 
     Applies to failed edits, and to requests that have left no certificate. A token needs the scope `create`.
+    Only administrators can dismiss an alert about a past event, such as a leaked key. `certificates` is then 0.
     """
     viewer = await require_viewer()
-    group = await _find_group_for_action(viewer, id, Scope.CREATE)
+    alert = await find_visible_alert(await collect_all_visible_alerts(viewer), id)
+    if is_follow_up(alert):
+        await dismiss_follow_up_with_audit(viewer, alert)
+        return json_response(CertificateCountResponse(certificates=0))
+    group = _find_group_for_action(viewer, alert, Scope.CREATE)
     if not any(can_dismiss(viewer, case) for case in group.cases):
         raise _build_unavailable_action_error(id)
     return json_response(CertificateCountResponse(certificates=await dismiss_failed_requests(viewer, group.cases)))
@@ -207,12 +215,11 @@ def _get_sort_key(alert: AlertResponse) -> SortKey:
     return *outage, _SEVERITY_RANKS[alert.severity], alert.since or "", alert.id
 
 
-async def _find_group_for_action(viewer: Viewer, alert_id: str, scope: Scope) -> CertificateCaseGroup:
-    """Return the failing certificates of an alert. Raises NotFound, MissingScope, and Conflict for other alerts."""
-    alert = await find_visible_alert(await collect_all_visible_alerts(viewer), alert_id)
+def _find_group_for_action(viewer: Viewer, alert: ActiveAlert, scope: Scope) -> CertificateCaseGroup:
+    """Return the failing certificates of an alert. Raises MissingScope, and Conflict for other alerts."""
     group = get_certificate_group(alert.problems)
     if group is None:
-        raise _build_unavailable_action_error(alert_id)
+        raise _build_unavailable_action_error(compute_alert_id(alert))
     audit_and_require_scope(viewer, group.first.id, scope)
     return group
 
@@ -248,6 +255,8 @@ async def _build_response(
     affected = get_certificate_group(alert.problems)
     cases = affected.cases if affected else ()
     actions = list(_iter_group_actions(viewer, alert, affected)) if affected else []
+    if viewer.admin and is_follow_up(alert):
+        actions.append(_build_dismiss_action(alert))
     deleted = find_certificate_to_restore(viewer, summary)
     if deleted is not None:
         actions.append(_build_certificate_action("restore", "Restore", deleted))
@@ -297,7 +306,12 @@ def _iter_group_actions(viewer: Viewer, alert: ActiveAlert, group: CertificateCa
     elif FixStep.RETRY_ALL in steps:
         yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
     if FixStep.DISMISS in steps:
-        yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)
+        yield _build_dismiss_action(alert)
+
+
+def _build_dismiss_action(alert: ActiveAlert) -> AlertAction:
+    path = f"{routes.url_prefix}/{compute_alert_id(alert)}/dismiss"
+    return AlertAction(name="dismiss", label="Dismiss", method="POST", path=path, body=None)
 
 
 def _build_certificate_action(

@@ -38,6 +38,7 @@ from acme_manager.server.actions.alerts import (
     find_issuer_to_leave,
     find_permitted_steps,
     is_about_certificates,
+    is_follow_up,
     rank_alert_urgency,
 )
 from acme_manager.server.actions.silences import (
@@ -124,6 +125,8 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         issuer = await find_issuer_to_leave(viewer, alert)
         if issuer:
             actions.insert(0, _build_move_action(group, issuer))
+        if viewer.admin and is_follow_up(alert):
+            actions.append(AlertAction("Dismiss", "alert-dismiss", {"id": alert_id}))
         if can_silence_alert(viewer, alert) and not alert.roots[0].key.endswith(_SUMMARY_KEY_SUFFIX):
             actions.append(AlertAction("Silence…", build_page_url("alert-silence", id=alert_id)))
     return AlertRow(

@@ -167,9 +167,10 @@ def retry_alert(session: Session, alert_id: str) -> None:
 @_id_argument
 @click.pass_obj
 def dismiss_alert(session: Session, alert_id: str) -> None:
-    """Dismiss an alert about failed requests or edits that you no longer want."""
+    """Dismiss an alert about failed requests or edits, or about a past event such as a leaked key."""
     result = session.client.post(build_path("alerts", alert_id, "dismiss"))
-    session.print_result(result, f"Dismissed {format_count(result['certificates'], 'failed request')}.")
+    dismissed = format_count(result["certificates"], "failed request") if result["certificates"] else "the alert"
+    session.print_result(result, f"Dismissed {dismissed}.")
 
 
 @group.command("silence", examples="acme-manager alert silence 3f2a9c41d07e --for 12h --reason 'CA maintenance'")

@@ -111,7 +111,11 @@ def _describe_last_delivery(receiver: JsonObject) -> Colored | None:
     if delivery is None:
         return None
     when = format_relative_time(delivery["at"])
-    return Colored(f"failed {when}: {delivery['error']}", "red") if delivery["error"] else Colored(when, None)
+    if delivery["error"]:
+        return Colored(f"failed {when}: {delivery['error']}", "red")
+    if delivery["warning"]:
+        return Colored(f"{when}, but: {delivery['warning']}", "yellow")
+    return Colored(when, None)
 
 
 @group.command("list", examples="acme-manager receiver list")

@@ -169,7 +169,7 @@ class TlsStatusMonitor:
     async def check_tls_status(self) -> HealthResults:
         """Update `plain_http` with this node's TLS status.
 
-        Return an error for `/ready` if only other nodes have TLS.
+        Return an error for `/ready` if only other nodes have TLS, or if changed certificate files are unusable.
         """
         uses_tls = self.tls.server_context is not None
         is_unencrypted = is_api_exposed_without_tls(self.settings.config.tls, self.flags)
@@ -181,6 +181,8 @@ class TlsStatusMonitor:
             )
         self.plain_http.exposed = is_unencrypted
         self.plain_http.set_serves_plain_with_tls(uses_tls and self.tls.allows_plain_http)
+        if self.tls.reload_error:
+            return {"TLS files": self.tls.reload_error}
         return self._check_tls_mismatch_with_peers()
 
     def _check_tls_mismatch_with_peers(self) -> HealthResults:

@@ -68,6 +68,7 @@ class ServerTlsManager(Reconfigurable):
     allows_plain_http: bool  # may change while the server runs
     certificate: bytes  # the server's certificate or its CA, in DER; empty without TLS
     client_auth_error: str  # why a node with the same settings refuses this certificate as a client certificate
+    reload_error: str  # why the changed files are not in use
     get_peer_context: Callable[[bytes], ssl.SSLContext]  # see `create_peer_ssl_context`
     identity: ServerIdentity | None  # None: the certificate is from a file, or there is none
 
@@ -156,6 +157,7 @@ class ServerTlsManager(Reconfigurable):
 
     def _activate_tls_state(self, loaded: _LoadedTlsState) -> None:
         self._loaded = loaded
+        self.reload_error = ""
         self.server_context = loaded.server
         self.certificate = loaded.certificate
         self.client_auth_error = loaded.client_auth_error
@@ -206,7 +208,9 @@ class ServerTlsManager(Reconfigurable):
             with trio.move_on_after(_POLL_INTERVAL_SECONDS):
                 await self._changed.wait()
             current_key = self._compute_reload_key(self._loaded.credentials)
-            if current_key not in {previous_key, self._loaded.reload_key}:
+            if current_key == self._loaded.reload_key:
+                self.reload_error = ""
+            elif current_key != previous_key:
                 self._reload_or_log_error()
             previous_key = current_key
 
@@ -214,15 +218,15 @@ class ServerTlsManager(Reconfigurable):
         try:
             self._activate_tls_state(self._load_tls_state(self._settings))
         except ConfigInvalid as error:
+            self.reload_error = str(error)
             _log.error(
                 "the changed TLS certificate files could not be loaded; the previous certificate stays in use until "
                 "you fix them",
                 error=str(error),
+                alerted_as="TLS files",
             )
         else:
-            _log.info(
-                "TLS certificate reloaded", file=str(self._loaded.credentials.settings.cert_file or ""), resolved=True
-            )
+            _log.info("TLS certificate reloaded", file=str(self._loaded.credentials.settings.cert_file or ""))
 
     def _compute_reload_key(self, credentials: ServerTlsCredentials) -> tuple[object, ...]:
         """Return a value that changes whenever a certificate must be issued or loaded again."""

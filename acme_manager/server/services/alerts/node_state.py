@@ -36,6 +36,7 @@ from acme_manager.server.services.hosts.status.row import HostRow
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUps
 from acme_manager.server.services.state.state import ClusterState
 
 
@@ -60,6 +61,7 @@ class ProblemSources:
     fetches: CertificateFetchLog
     reports: HostReportRegistry
     downloads: DownloadedCopies
+    follow_ups: FollowUps
     holders: HolderFinder
     token_dependents: TokenDependentFinder
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once

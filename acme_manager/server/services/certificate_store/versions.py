@@ -51,6 +51,7 @@ from acme_manager.server.services.certificate_store.revocation_facts import (
 )
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 from acme_manager.server.services.state.serials import AUTHORITY_PREFIX, REVOKED_CLIENT_PREFIX, REVOKED_PREFIX
 
 _log = structlog.get_logger(__name__)
@@ -425,6 +426,10 @@ class CertificateVersionStore:
                 "correct the Vault policy to allow destroying secret versions",
                 key=id.key,
                 error=error,
+                alerted_as="undestroyed_keys",
+            )
+            await self.deps.follow_ups.record(
+                FollowUpKind.UNDESTROYED_KEYS, self._storage_key(id), "Storage denied destroying revoked versions"
             )
 
     async def _load_version(self, id: CertificateId, info: SecretVersionInfo) -> LoadedVersion:

@@ -32,6 +32,7 @@ from acme_manager.server.services.collections.declaration import Declaration, Re
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 from acme_manager.server.services.runtime.jobs import Job
 
 _log = structlog.get_logger(__name__)
@@ -140,6 +141,10 @@ class PastedKeyRemover:
                     "access; correct the Vault policy and restart the leader",
                     key=key,
                     error=error,
+                    alerted_as="undestroyed_keys",
+                )
+                await self.deps.follow_ups.record(
+                    FollowUpKind.UNDESTROYED_KEYS, key, "Storage denied destroying versions with a pasted private key"
                 )
             del self._pending_removals[key]
         return removed

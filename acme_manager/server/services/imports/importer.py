@@ -141,7 +141,7 @@ class CertificateImporter:
                 self.revoked.record_leaked_key(batch, current)
         await self._store(stored, target)
         if current is not None and current.certificate.imported and result.previous_needs_revocation:
-            report_unrevoked_import(target.id, current.certificate.serial)
+            await report_unrevoked_import(self.deps.follow_ups, current.certificate)
         if key.is_pending_csr:
             with suppress(Unavailable):  # the CSR is no longer pending, and the leader deletes its record later
                 await self.pending_csrs.delete(target.id)

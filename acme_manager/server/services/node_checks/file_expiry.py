@@ -25,6 +25,8 @@ from acme_manager.server.services.settings import Settings
 
 _COMPONENT_PREFIX = "expiry "
 _SERVER_CERTIFICATE_SETTING = "server certificate"
+_CLIENT_CA_SETTING = "CA of clients"
+_API_TLS_SETTINGS = (_SERVER_CERTIFICATE_SETTING, _CLIENT_CA_SETTING)  # their errors have the alert "TLS files"
 _VAULT_URL_SETTING = "storage.vault.url"
 CertificateSource = Callable[[], bytes]
 _CA_EXPIRY_NOTICE = timedelta(days=60)  # everything that the CA has issued must be replaced first
@@ -36,7 +38,7 @@ def _list_configured_certificate_files(config: Config, flags: Flags) -> Iterator
     tls = config.tls.with_flags(flags)
     server_files = {
         _SERVER_CERTIFICATE_SETTING: tls.cert_file,
-        "CA of clients": tls.client_ca_file,
+        _CLIENT_CA_SETTING: tls.client_ca_file,
         "storage.vault.ca_file": config.vault.ca_file,
     }
     yield from ((name, file) for name, file in server_files.items() if file is not None)
@@ -50,7 +52,8 @@ def _list_configured_certificate_files(config: Config, flags: Flags) -> Iterator
 class CertificateFileExpiryMonitor:
     """Monitors the expiry of the server's certificate, the trusted CAs, and the certificate that Vault presents.
 
-    An unreadable file is reported by the component that uses it.
+    A component reports a file that it can't load at all. But a component keeps working with the loaded copy of a CA
+    file that becomes unreadable, so this monitor reports that file.
     """
 
     settings: Settings
@@ -59,6 +62,7 @@ class CertificateFileExpiryMonitor:
     registry: CollectorRegistry
     expiry_times: dict[str, float]  # shared with DependencyHealthTracker
     read_vault_certificate: CertificateSource
+    _once_readable: set[Path] = attrs.field(factory=set, init=False)
     _expiry_gauge: Gauge = attrs.field(init=False)
 
     @_expiry_gauge.default
@@ -68,7 +72,7 @@ class CertificateFileExpiryMonitor:
         return Gauge(name, help, ["setting"], registry=self.registry)
 
     async def check_expiry(self) -> HealthResults:
-        """Return a component `expiry <setting>` of `/ready` for each file with an expiring or expired certificate."""
+        """Return a component of `/ready` for each file that has become unreadable, or has an expiring certificate."""
         results = dict[str, str | None]()
         now = self.clock.now()
         self._expiry_gauge.clear()
@@ -84,6 +88,10 @@ class CertificateFileExpiryMonitor:
                 certificates = await trio.to_thread.run_sync(
                     _read_certificate_file_cached, setting, path, get_file_fingerprints(path)
                 )
+                if certificates:
+                    self._once_readable.add(path)
+                elif path in self._once_readable and setting not in _API_TLS_SETTINGS:
+                    results[f"unreadable {setting}"] = f"{path} can't be read, or contains no certificate"
             if not certificates:
                 continue
             latest_expiry = max(certificate.not_valid_after_utc for certificate in certificates)

@@ -55,6 +55,7 @@ from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.alerts.alerts import AlertCollector
 from acme_manager.server.services.alerts.notified_alerts import select_notified_alerts
 from acme_manager.server.services.alerts.problem_list import ProblemList
+from acme_manager.server.services.alerts.rules.delivery_alerts import DELIVERY_ALERT_KEY
 from acme_manager.server.services.alerts.server_url import server_url
 from acme_manager.server.services.alerts.system import NO_LEADER_ALERT_KEY, SystemAlertContext, get_no_leader_alert
 from acme_manager.server.services.collections.collection import Collection
@@ -99,7 +100,7 @@ class NotificationDispatcher:
     _history: Collection[StatesByReceiver] = attrs.field(init=False)
     _leaderless_states: StatesByReceiver = attrs.field(factory=dict)  # only about the no-leader alert
     _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
-    _refreshed_names: set[str] = attrs.field(factory=set)
+    _refreshed_receivers: Sequence[NotificationReceiver] = ()
     _sent_attribute: NodeAttribute = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -108,21 +109,21 @@ class NotificationDispatcher:
 
     def is_delivery_failing(self, receiver_name: str) -> bool:
         """Return True if the last notification reached no recipient, or a failure of any leader awaits its retry."""
-        last_attempt = self.notifier.last.get(receiver_name)
-        if last_attempt is not None and last_attempt.error:
-            return True
-        return bool(self._states.get(receiver_name, NotificationState()).attempts)
+        awaits_retry = bool(self._states.get(receiver_name, NotificationState()).attempts)
+        return awaits_retry or self._is_unreachable(receiver_name)
+
+    def _is_unreachable(self, receiver_name: str) -> bool:
+        last_attempt = self.notifier.get_last_attempt(receiver_name)
+        return last_attempt is not None and bool(last_attempt.error)
 
     async def send_due_notifications(self) -> None:
         """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
         has_all_receivers = await self.notifier.refresh_stored_receivers()
-        for name in self.notifier.paused_names:  # a former leader, too, must withdraw its delivery alert
-            self.notifier.forget_receiver(name)
-        names = {receiver.name for receiver in self.notifier.receivers}
+        receivers = self.notifier.receivers
         is_refresh_due = trio.current_time() - self._addresses_refreshed_at >= _ADDRESS_REFRESH_INTERVAL_SECONDS
-        if is_refresh_due or names != self._refreshed_names:
+        if is_refresh_due or receivers != self._refreshed_receivers:
             self._addresses_refreshed_at = trio.current_time()
-            self._refreshed_names = names
+            self._refreshed_receivers = receivers
             await self.notifier.refresh_receiver_addresses()
         await self.alerts.exchange_node_problems()
         if self.context.cluster.is_leader():
@@ -140,6 +141,7 @@ class NotificationDispatcher:
             self._stored_states = await self._history.reread("") or {}
             self._states = dict(self._stored_states)
             self._loaded_in_term = term
+        self.notifier.forget_inactive_receivers(has_all_receivers=has_all_receivers)
         for name in self.notifier.paused_names:  # a resumed receiver starts like a new receiver, without a backlog
             self._states.pop(name, None)
         # A receiver that can't be read at the moment keeps its state, or it would get all notifications again.
@@ -209,6 +211,8 @@ class NotificationDispatcher:
             return state, ()
         # A silenced alert stays tracked, so it is not reported as resolved.
         selected = {key: alert for key, alert in selected.items() if key not in notified.silenced_keys}
+        if self._is_unreachable(receiver.name):  # news of its own failure would be outdated on arrival
+            selected.pop(DELIVERY_ALERT_KEY, None)
         if receiver is not _AUDIT_LOG_RECEIVER:
             state = schedule_reminders(state, selected, notified.next_outages, unix_now)
         outgoing = list[TargetedMessage]()

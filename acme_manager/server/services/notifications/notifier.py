@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
 from urllib.parse import quote, urlsplit
 
 import attrs
-import msgspec
 import structlog
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.common.config.model import CONTACT_PLACEHOLDER, ENV_REFERENCE_PREFIX, NotificationReceiver
-from acme_manager.common.errors import Conflict, DnsFailed, NotFound
+from acme_manager.common.errors import Conflict, DnsFailed, NotFound, Unavailable
 from acme_manager.common.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.common.ports.clock import Clock
 from acme_manager.domain.access.patterns import NamePatternMatcher, escape_glob_pattern
@@ -33,6 +31,8 @@ from acme_manager.server.notifiers.send import (
     send_via_apprise,
     send_webhook,
 )
+from acme_manager.server.services.activity.notification_attempts import NotificationAttempt
+from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.notifications.receiver_store import ReceiverStore
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, is_paused
 from acme_manager.server.services.settings import Settings
@@ -43,26 +43,6 @@ _CLEARTEXT_PASSWORD_WARNING = (
     "the receiver's password was sent without TLS. Use the TLS variant of the URL scheme, such as jsons://. For email, "  # noqa: S105 not a secret
     "use mailtos:// with mode=ssl and the TLS port, usually 465. On a trusted network, add mode=insecure instead"
 )
-
-
-class NotificationAttempt(msgspec.Struct, frozen=True):
-    """The last attempt to notify a receiver. `failures` are consecutive.
-
-    If any recipient accepted the message, there is no `error`. A `warning` means that not all recipients did, or that
-    the transport was insecure.
-    """
-
-    at: datetime
-    title: str
-    error: str = ""
-    failures: int = 0
-    warning: str = ""
-    reached_all: bool = True
-
-    @property
-    def failure(self) -> str:
-        """Why some or all recipients did not get the message; empty if all did."""
-        return self.error if self.reached_all else self.warning
 
 
 class Notifier:
@@ -76,13 +56,14 @@ class Notifier:
         clock: Clock,
         teams: Callable[[], Iterable[tuple[str, Team]]] = tuple,
         store: ReceiverStore | None = None,
+        attempts: Collection[NotificationAttempt] | None = None,
     ) -> None:
         self._store = store
         self.settings = settings
         self.secrets = secrets
         self.clock = clock
         self.teams = teams
-        self.last: dict[str, NotificationAttempt] = {}
+        self._attempts = attempts
         self.tested: set[str] = set()  # receivers that have just got a test message
         self._address_cache: dict[str, tuple[NotificationReceiver, str, str]] = {}
         help_text = "Notifications that this node has sent, by receiver"
@@ -112,32 +93,31 @@ class Notifier:
         await self.refresh_stored_receivers()
         return self.definitions
 
+    def get_last_attempt(self, name: str) -> NotificationAttempt | None:
+        """Return the last attempt of any leader to notify a receiver."""
+        return self._attempts.table.get(name) if self._attempts else None
+
     def forget_receiver(self, name: str) -> None:
-        """Drop the cached address and the last result of a receiver that was changed, paused or deleted."""
-        previous = self.last.pop(name, None)
+        """Drop the cached address and the last attempt of a receiver that has a new address, or is no longer active."""
         self._address_cache.pop(name, None)
-        if previous and previous.failure:
-            self._withdraw_failure(name)
+        if self._attempts and self.get_last_attempt(name):
+            with suppress(Unavailable):  # only the leader writes
+                self._attempts.remove(name)
+                self._attempts.request_early_flush()
 
-    def _find_failures(self) -> dict[str, str]:
-        """Return the last errors by receiver. A removed receiver doesn't count: it gets no further attempt."""
-        attempts = {receiver.name: self.last.get(receiver.name) for receiver in self.receivers}
-        return {name: attempt.failure for name, attempt in attempts.items() if attempt and attempt.failure}
+    def forget_inactive_receivers(self, *, has_all_receivers: bool) -> None:
+        """Forget the paused and the removed receivers, whose failures no further attempt would end."""
+        inactive = self.paused_names
+        if self._attempts and has_all_receivers:
+            inactive |= set(self._attempts.table.keys()) - {receiver.name for receiver in self.receivers}
+        for name in inactive:
+            self.forget_receiver(name)
 
-    def _withdraw_failure(self, name: str) -> None:
-        """Make the alert, which quotes this module's last error, name only the receivers that still fail."""
-        _log.info("the receiver's last failure no longer applies", receiver=name, resolved=True)
-        failures = self._find_failures()
-        if failures:
-            names = format_truncated_name_list(failures)
-            errors = format_truncated_name_list(dict.fromkeys(failures.values()))
-            _log.error(
-                "notifications still can't be delivered to other receivers; see the Notifications page",
-                receiver=names,
-                error=errors,
-                alert_reason=f"Delivery to {names} failed: {errors}",
-                runbook="messages",
-            )
+    def _record_attempt(self, receiver: NotificationReceiver, attempt: NotificationAttempt) -> None:
+        if self._attempts:
+            with suppress(Unavailable):  # without a leader; the next leader notifies the receiver again
+                self._attempts.put(receiver.name, attempt)
+                self._attempts.request_early_flush()
 
     @property
     def receivers(self) -> Sequence[NotificationReceiver]:
@@ -209,31 +189,50 @@ class Notifier:
         excluded_targets: Iterable[str] = (),
     ) -> NotificationSendResult:
         """Send a message to a receiver's targets, and return the outcome. A failure is logged and counted."""
+        outcome, _ = await self._send_and_record(receiver, message, only_target, tuple(excluded_targets))
+        return outcome
+
+    async def _send_and_record(
+        self,
+        receiver: NotificationReceiver,
+        message: Notification,
+        only_target: str = "",
+        excluded_targets: Sequence[str] = (),
+    ) -> tuple[NotificationSendResult, NotificationAttempt]:
         name = receiver.name
         log_fields = {"receiver": name, "id": message.id, "title": message.title}
         try:
             report = await self._send_by_webhook_or_apprise(receiver, message, only_target, excluded_targets)
         except NotificationFailed as error:
-            failures = self.last[name].failures + 1 if name in self.last else 1
-            self.last[name] = NotificationAttempt(self.clock.now(), message.title, str(error), failures)
+            previous = self.get_last_attempt(name)
+            attempt = NotificationAttempt(
+                self.clock.now(),
+                message.title,
+                error=str(error),
+                failures=previous.failures + 1 if previous else 1,
+                errors_by_target=previous.errors_by_target if previous else {},
+            )
+            self._record_attempt(receiver, attempt)
             self.failed.labels(name).inc()
             _log.error(
                 "notification not sent; it will be retried. If this persists, fix the cause shown in the error field",
                 **log_fields,
                 error=str(error),
-                alert_reason=f"Delivery to {name} failed: {error}",
-                runbook="messages",
+                alerted_as="messages",
             )
-            return NotificationSendResult(reached=False, refused=error.refused, uncertain=error.unsure)
-        warning = format_delivery_failures(report.failed.values())
+            return NotificationSendResult(reached=False, refused=error.refused, uncertain=error.unsure), attempt
+        errors_by_target = self._find_errors_of_skipped_targets(name, only_target, excluded_targets)
+        warning = "; ".join(
+            filter(None, (format_delivery_failures(report.failed.values()), *errors_by_target.values()))
+        )
+        errors_by_target |= {target: format_delivery_failures([failure]) for target, failure in report.failed.items()}
         if report.failed:
             self.failed.labels(name).inc()
             _log.error(
                 "notification not delivered to all recipients; see the Notifications page",
                 **log_fields,
                 error=warning,
-                alert_reason=f"Delivery to some recipients of {name} failed: {warning}",
-                runbook="messages",
+                alerted_as="messages",
             )
         if report.in_clear:
             _log.warning(
@@ -242,18 +241,31 @@ class Notifier:
                 reason=_CLEARTEXT_PASSWORD_WARNING,
             )
             warning = "; ".join(filter(None, (warning, _CLEARTEXT_PASSWORD_WARNING)))
-        previous = self.last.get(name)
-        self.last[name] = NotificationAttempt(
-            self.clock.now(), message.title, warning=warning, reached_all=not report.failed
+        attempt = NotificationAttempt(
+            self.clock.now(),
+            message.title,
+            warning=warning,
+            reached_all=not errors_by_target,
+            errors_by_target=errors_by_target,
         )
+        self._record_attempt(receiver, attempt)
         self.sent.labels(name).inc()
-        if previous and previous.failure and not report.failed:
-            self._withdraw_failure(name)
-        _log.info("notification sent", **log_fields, resolved=not self._find_failures())
-        return NotificationSendResult(
-            reached=True,
-            missed_targets={target: failure.unsure for target, failure in report.failed.items() if not failure.refused},
-        )
+        _log.info("notification sent", **log_fields, resolved=True)
+        missed_targets = {target: failure.unsure for target, failure in report.failed.items() if not failure.refused}
+        return NotificationSendResult(reached=True, missed_targets=missed_targets), attempt
+
+    def _find_errors_of_skipped_targets(
+        self, name: str, only_target: str, excluded_targets: Sequence[str]
+    ) -> dict[str, str]:
+        """Return the last errors that still apply, because an attempt has left out their targets."""
+        previous = self.get_last_attempt(name)
+        if previous is None:
+            return {}
+        return {
+            target: error
+            for target, error in previous.errors_by_target.items()
+            if target in excluded_targets or only_target not in {"", target}
+        }
 
     async def send_test_message(self, receiver_name: str, sender: str) -> NotificationAttempt:
         """Send a test message, and return the result. Raises NotFound, Conflict."""
@@ -274,13 +286,14 @@ class Notifier:
         with suppress(NotificationFailed):  # `send` reports the error
             await self._resolve_url_and_signing_secret(receiver)
         if self.is_incident_receiver(receiver):  # open an incident, then close it immediately
-            opening = await self.send(receiver, replace(message, severity=Severity.WARN))
+            opening, attempt = await self._send_and_record(receiver, replace(message, severity=Severity.WARN))
             if not opening.reached and not opening.uncertain:
-                return self.last[receiver_name]  # services also accept the resolution of an unknown incident
+                return attempt  # services also accept the resolution of an unknown incident
             message = replace(message, id=message.id + RESOLVED_ID_SUFFIX)
-        if (await self.send(receiver, message)).reached:
+        outcome, attempt = await self._send_and_record(receiver, message)
+        if outcome.reached:
             self.tested.add(receiver_name)
-        return self.last[receiver_name]
+        return attempt
 
     async def _send_by_webhook_or_apprise(
         self, receiver: NotificationReceiver, message: Notification, only_target: str, excluded_targets: Iterable[str]
@@ -313,6 +326,9 @@ class Notifier:
                 raise NotificationFailed(str(error)) from error
             return cached[1:]
         to = to.replace(CONTACT_PLACEHOLDER, quote(receiver.contact)) if receiver.contact else to
+        cached = self._address_cache.get(receiver.name)
+        if cached is not None and cached[1:] != (to, secret):
+            self.forget_receiver(receiver.name)
         self._address_cache[receiver.name] = receiver, to, secret
         return to, secret
 

@@ -9,6 +9,7 @@ from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.clock_skew import ClockJumpDetector
 from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.refs import ObjectKind
+from acme_manager.server.services.activity.notification_attempts import NOTIFICATION_ATTEMPTS
 from acme_manager.server.services.alerts.wiring import AlertServices
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
@@ -36,7 +37,13 @@ def build_notifier_and_dispatcher(
     context = deps.context
     settings = context.settings
     notifier = Notifier(
-        context.registry, settings, deps.solvers.secrets, context.clock, teams=deps.state.teams.items, store=receivers
+        context.registry,
+        settings,
+        deps.solvers.secrets,
+        context.clock,
+        teams=deps.state.teams.items,
+        store=receivers,
+        attempts=deps.collections.open(NOTIFICATION_ATTEMPTS),
     )
 
     def record_alert_in_audit_log(message: Notification) -> None:

@@ -41,6 +41,7 @@ from acme_manager.server.services.orders.records import OrderRecord, OrderRecord
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 
 _log = structlog.get_logger(__name__)
 
@@ -289,6 +290,7 @@ class OrphanedTxtRecords:
     solvers: DnsSolverFactory
     storage: Storage
     clock: Clock
+    follow_ups: FollowUps
     prefix: str  # of the certificates in storage
     # By path: the time of the next attempt, and the backoff delays after that.
     _schedule: dict[str, tuple[float, Iterator[float]]] = attrs.field(factory=dict, init=False)
@@ -359,6 +361,12 @@ class OrphanedTxtRecords:
                 "giving up on removing a challenge TXT record after 30 days; delete the record from DNS manually",
                 name=value.get("name"),
                 reason=failure,
+                alerted_as="leftover_txt_record",
+            )
+            await self.follow_ups.record(
+                FollowUpKind.LEFTOVER_TXT_RECORD,
+                value.get("name", path),
+                f"The removal has failed for 30 days: {failure}",
             )
         await self.storage.purge(path)
         return True

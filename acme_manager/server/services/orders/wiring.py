@@ -74,7 +74,9 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         before_create,
         revocation.archiver.archive_before_reuse,
     )
-    orphaned_txt_records = OrphanedTxtRecords(solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix)
+    orphaned_txt_records = OrphanedTxtRecords(
+        solvers=deps.solvers, storage=storage, clock=deps.clock, follow_ups=deps.follow_ups, prefix=prefix
+    )
     deps.tasks.on_leader.add_periodic_worker(
         _TXT_REMOVAL_INTERVAL_SECONDS,
         "left TXT records",

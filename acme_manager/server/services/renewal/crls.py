@@ -48,6 +48,7 @@ from acme_manager.server.services.renewal.crl_sources import CrlLookup, CrlSourc
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 
 _log = structlog.get_logger(__name__)
 
@@ -337,7 +338,13 @@ class CrlRevocationChecker:
                 "certificate revoked by its CA because its private key is compromised; the key will not be used "
                 "again. Find out how the key leaked, and remove the key from every host",
                 leaked=True,
+                alerted_as="leaked_key",
             )
+            reason = (
+                f"The CA revoked the version with the serial number {version.certificate.serial} for key compromise. "
+                "The key will not be used again"
+            )
+            await self.deps.follow_ups.record(FollowUpKind.LEAKED_KEY, version.certificate, reason)
         else:
             log.warning(
                 "certificate revoked by its CA. Check that hosts get its replacement", leaked=revocation.key_compromised

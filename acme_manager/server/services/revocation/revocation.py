@@ -31,6 +31,7 @@ from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCe
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.audit.certificates import CertificateAudit
@@ -57,6 +58,7 @@ from acme_manager.server.services.revocation.unrevoked import (
     select_from_former_ids,
 )
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 
 _log = structlog.get_logger(__name__)
 
@@ -428,7 +430,7 @@ class RevocationService:
         issuer = version.info.issuer
         if self.deps.issuers.is_manual(issuer):  # no retry could succeed
             await self._save_copy_if_needed(version)
-            report_unrevoked_import(id, version.info.serial)
+            await report_unrevoked_import(self.deps.follow_ups, version.stored.certificate)
             return
         error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
         if isinstance(error, IssuerUnavailable):
@@ -449,12 +451,18 @@ class RevocationService:
         return None
 
 
-def report_unrevoked_import(id: CertificateId, serial: str) -> None:
-    """Log that a person must revoke an imported version. A logged error raises an alert for the administrators."""
+async def report_unrevoked_import(follow_ups: FollowUps, version: Certificate) -> None:
+    """Raise the alert that a person must revoke an imported version."""
     _log.error(
         "an imported version of the certificate is still valid; revoke that version at the CA that issued it",
-        key=id.key,
-        serial=serial,
+        key=version.key,
+        serial=version.serial,
+        alerted_as="manual_revocation",
+    )
+    validity = get_validity_period(version)
+    reason = f"The server can't revoke the imported version with the serial number {version.serial}"
+    await follow_ups.record(
+        FollowUpKind.MANUAL_REVOCATION, version, reason, expires_at=validity.end if validity else None
     )
 
 

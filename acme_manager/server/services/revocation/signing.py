@@ -15,6 +15,7 @@ from acme_manager.common.ports.issuance import Issuer
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 
 _log = structlog.get_logger(__name__)
 
@@ -26,6 +27,7 @@ class RevocationSigner:
     """Sends revocation requests, so that a key is blocked only if it is compromised or of no further use."""
 
     shared_keys: SharedKeyFinder
+    follow_ups: FollowUps
 
     async def send_revocation(
         self, issuer: Issuer, stored: StoredCertificate, reason: int | None, deadline: float
@@ -45,6 +47,13 @@ class RevocationSigner:
             "the same key. The CA was not asked to block the key, because that would also revoke the current version. "
             "Replace the key now with 'acme-manager certificate replace-key'",
             key=stored.certificate.key,
+            alerted_as="leaked_key",
+        )
+        await self.follow_ups.record(
+            FollowUpKind.LEAKED_KEY,
+            stored.certificate,
+            f"When the version with the serial number {stored.certificate.serial} was revoked for key compromise, the "
+            "current version still had the same key",
         )
         return await issuer.revoke_certificate(stored.cert, reason, deadline=deadline)
 

@@ -42,7 +42,7 @@ def build_revocation_services(
     revoked = RevokedSerials(deps)
     versions = CertificateVersionStore(deps=deps, revoked=revoked)
     shared_keys = SharedKeyFinder(deps=deps, versions=versions)
-    signer = RevocationSigner(shared_keys=shared_keys)
+    signer = RevocationSigner(shared_keys=shared_keys, follow_ups=deps.follow_ups)
     archive = CertificateArchive(deps.collections)
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)

@@ -29,6 +29,7 @@ from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.renewability_monitor import RenewabilityMonitor
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks
+from acme_manager.server.services.runtime.follow_ups import FollowUps
 from acme_manager.server.services.runtime.jobs import JobRunner
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.access_changes import AccessChangeLog
@@ -105,6 +106,11 @@ class NodeDeps:
     def references(self) -> ReferenceIndex:
         """The index of what depends on each object."""
         return self.collections.references
+
+    @property
+    def follow_ups(self) -> FollowUps:
+        """The past events that need a person."""
+        return FollowUps(self.collections, self.clock)
 
     @property
     def is_test_copy(self) -> bool:

@@ -27,7 +27,9 @@ from acme_manager.server.actions.alerts import (
     compute_overall_severity,
     describe_failing_sites,
     dismiss_failed_requests,
+    dismiss_follow_up_with_audit,
     explain_first_outage,
+    find_visible_alert,
     is_about_certificates,
     list_unfinished_operations,
     remember_alert_count,
@@ -289,6 +291,14 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
     audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
     await dismiss_failed_requests(viewer, await _find_cases_with_same_cause(viewer, certificate_id))
     return redirect_to("./", flash="dismissed")
+
+
+@form_handler(routes, "alert-dismiss", "problem.dismiss", admin=True)
+async def submit_dismiss_follow_up(viewer: Viewer, form: Form) -> Response:
+    """Dismiss an alert about a past event."""
+    alert = await find_visible_alert(await collect_all_visible_alerts(viewer), form["id"])
+    await dismiss_follow_up_with_audit(viewer, alert)
+    return redirect_to("./", flash="dismissed-alert")
 
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateCase]:

@@ -50,6 +50,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "endpoint-removed": "The endpoint is no longer monitored.",
     "finding-assigned": "The owner has been saved.",
     "finding-deleted": "The certificate has been deleted from the list.",
+    "dismissed-alert": "The alert has been dismissed.",
     "dismissed-host": (
         "Removed from the list. A host keeps its access until its token is revoked, and is listed again as soon as its "
         "agent sends another report."

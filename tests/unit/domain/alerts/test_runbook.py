@@ -52,7 +52,12 @@ UNTESTED = {
     "revocation": "it resolves automatically",
     "generated key": "it resolves automatically",
     "revoked": "it resolves automatically",
-    "messages": "it resolves automatically",
+    **dict.fromkeys(
+        ("messages", "leaked_key", "manual_revocation", "undestroyed_keys", "leftover_txt_record", "reserved owner"),
+        "tests/unit/server/services/notifications/test_lasting_alerts.py covers it",
+    ),
+    "unreadable …": "tests/unit/server/services/node_checks/test_file_expiry.py covers it",
+    "TLS files": "the tests in tests/unit/server/http_server/tls cover it",
     "deploying after expiry": "it resolves automatically",
     "missing chain": "test_health_agreement.py raises and ends this alert with the reports of a simulated agent",
     "shared name": "tests/unit/server/web/certificates/test_shared_names.py covers it",

@@ -21,6 +21,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /alert-silence": ["POST /alerts/{id}/silence"],
     "POST /silence-end": ["DELETE /silences/{id}"],
     "POST /certificates-retry": ["POST /alerts/{id}/retry"],
+    "POST /alert-dismiss": ["POST /alerts/{id}/dismiss"],
     "POST /certificates-dismiss": ["POST /alerts/{id}/dismiss"],
     # Certificates
     "GET /certificates": [SEARCH],

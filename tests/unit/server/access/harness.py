@@ -54,6 +54,7 @@ from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
 from acme_manager.server.services.imports.uploads import UploadedFile
 from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 from acme_manager.server.web.access.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa
 from tests.fakes.crl_ca import CrlCa
@@ -402,6 +403,12 @@ async def given_running_order(scene: Scene) -> None:
     attempts = scene.harness.issuing.attempts
     for key, attempt in attempts._active.items():  # now, so that no delayed publication changes the scene
         attempts._publish_attempt(key, attempt)
+
+
+async def given_follow_up(scene: Scene) -> None:
+    await scene.harness.base.follow_ups.record(FollowUpKind.LEFTOVER_TXT_RECORD, "leftover.example", "Refused")
+    alerts = await scene.send(Principal.ADMINISTRATOR, "GET", "/api/v1/alerts?q=leftover.example", "", None)
+    scene.values["alert"] = json.loads(alerts.text)[0]["id"]
 
 
 async def given_failed_request(scene: Scene) -> None:

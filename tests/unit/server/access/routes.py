@@ -825,6 +825,7 @@ CERTIFICATE_PAGES = (
     Route("POST /ui/certificate-restore", EDITORS, form=OF_SHOP, given=harness.given_deletion),
     Route("GET /ui/alert-silence", EDITORS, query={"id": "{alert}"}, given=harness.given_failed_request),
     Route("POST /ui/alert-silence", EDITORS, form=SILENCE | {"id": "{alert}"}, given=harness.given_failed_request),
+    Route("POST /ui/alert-dismiss", ADMINISTRATOR, form={"id": "{alert}"}, given=harness.given_follow_up),
     Route("POST /ui/silence-end", EDITORS, form={"id": "{silence}"}, given=harness.given_silence),
     Route("POST /ui/certificate-cancel-order", EDITORS, form=OF_SHOP, given=harness.given_running_order),
     Route("POST /ui/certificate-dismiss", EDITORS, form=FAILED_OF_SHOP, given=harness.given_failed_request),

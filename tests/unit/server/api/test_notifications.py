@@ -65,6 +65,10 @@ async def test_receiver_is_added_tested_edited_and_deleted_without_revealing_its
         assert SECRET.removeprefix("whsec_") not in visible
 
 
+async def list_delivery_alerts(api):
+    return await (await api.client.get("/api/v1/alerts?q=delivered", headers=ADMIN)).get_json()
+
+
 async def test_failures_are_audited_and_reported_only_for_receivers_that_still_fail() -> None:
     async with mailbox() as box, open_api() as api, audited(api):
         box.refused = "Test"
@@ -75,11 +79,14 @@ async def test_failures_are_audited_and_reported_only_for_receivers_that_still_f
         assert "status 413" in repr(await entries(api))
 
         box.refused = "Another title"
-        with capture_logs() as log:
-            await api.client.post(f"{RECEIVERS}/repaired/test", headers=ADMIN)
-            await api.client.delete(f"{RECEIVERS}/broken", headers=ADMIN)
-        changes = [(line["log_level"], line["receiver"]) for line in log if line.get("resolved") or "runbook" in line]
-        assert changes == [("info", "repaired"), ("error", "broken"), ("info", "broken")]
+        await api.client.post(f"{RECEIVERS}/repaired/test", headers=ADMIN)
+        edit = await api.client.put(f"{RECEIVERS}/broken", headers=ADMIN, json=body | {"digest": True})
+        assert edit.status_code == 200
+        (alert,) = await list_delivery_alerts(api)
+        assert "broken" in alert["detail"]
+        assert "repaired" not in alert["detail"]
+        await api.client.delete(f"{RECEIVERS}/broken", headers=ADMIN)
+        assert not await list_delivery_alerts(api)
 
 
 async def test_pause_ends_the_delivery_alert_survives_edits_and_is_audited() -> None:
@@ -93,9 +100,9 @@ async def test_pause_ends_the_delivery_alert_survives_edits_and_is_audited() -> 
         webhook = {"type": "webhook", "url": box.hook, "signing_secret": SECRET}
         await api.client.put(f"{RECEIVERS}/hook", headers=ADMIN, json=webhook)
         await post("hook/test")
-        with capture_logs() as log:
-            assert await post("hook/pause") == 200
-        assert any(line.get("resolved") for line in log)
+        assert await list_delivery_alerts(api)
+        assert await post("hook/pause") == 200
+        assert not await list_delivery_alerts(api)
         assert not api.services.notifier.has_receiver_for_all_alerts
         for path, status in {"hook/pause": 200, "hook/test": 409, "mail/pause": 409, "other/pause": 404}.items():
             assert await post(path) == status, path

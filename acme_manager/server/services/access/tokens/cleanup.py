@@ -105,6 +105,7 @@ class ExpiredTokenCleaner:
                 f"of another owner, and renew all certificates of '{SERVER_OWNER}'",
                 id=token_id,
                 username=tokens_by_id[token_id].username,
+                alerted_as="reserved owner",
             )
         self._logged_reserved_ids = frozenset(tokens_by_id)
         self._reserved_gauge.set(len(tokens_by_id))

@@ -16,9 +16,11 @@ from acme_manager.server.services.alerts.rule import Effect, Finder, Rule
 from acme_manager.server.services.alerts.rules.approval_alerts import find_approval_requests, find_pending_acme_clients
 from acme_manager.server.services.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.alerts.rules.certificate_alerts import find_certificate_problems
+from acme_manager.server.services.alerts.rules.delivery_alerts import find_failed_deliveries
 from acme_manager.server.services.alerts.rules.discovery_alerts import find_discovered_certificates
 from acme_manager.server.services.alerts.rules.download_alerts import find_outdated_downloads
 from acme_manager.server.services.alerts.rules.endpoint_alerts import find_endpoint_problems
+from acme_manager.server.services.alerts.rules.follow_up_alerts import find_follow_ups
 from acme_manager.server.services.alerts.rules.host_alerts import find_host_problems
 from acme_manager.server.services.alerts.rules.identities import find_unrequested_identities
 from acme_manager.server.services.alerts.rules.loss_alerts import find_lost_credentials, find_lost_names
@@ -29,6 +31,7 @@ from acme_manager.server.services.alerts.rules.rate_limit_alerts import (
 )
 from acme_manager.server.services.alerts.rules.refused_agents import find_refused_agents
 from acme_manager.server.services.alerts.rules.renewal_loop_alerts import find_renewal_loops
+from acme_manager.server.services.alerts.rules.reserved_tokens import find_reserved_owner_tokens
 from acme_manager.server.services.alerts.rules.token_expiry import find_expiring_tokens
 from acme_manager.server.services.alerts.rules.unrestricted_cas import find_unrestricted_cas
 
@@ -75,6 +78,9 @@ RULES: Sequence[Rule] = (
     Rule("restores", _skip_if_unseen(lambda state: state.sources.context.restore_reviews.find_problems())),
     Rule("offboarding", _skip_if_unseen(lambda state: state.sources.context.offboarded_users.find_problems())),
     Rule("plain HTTP", _from_context(system.find_plain_http_callers)),
+    Rule("past events", find_follow_ups, is_large=True),
+    Rule("notification deliveries", _skip_if_unseen(find_failed_deliveries)),
+    Rule("reserved owners", _skip_if_unseen(find_reserved_owner_tokens)),
     Rule("logs", _skip_if_unseen(_from_context(system.find_log_warnings))),
     Rule("insufficient rate limits", find_insufficient_rate_limits),
     Rule("shared names", lambda state: state.sources.shared_names.find_problems()),

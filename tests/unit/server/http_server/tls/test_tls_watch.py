@@ -10,11 +10,15 @@ import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import Flags, TlsConfig
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.http_server.endpoint import TLS_EXTENSION
+from acme_manager.server.http_server.tls import contexts
 from acme_manager.server.http_server.tls.certificate_order import TlsStatusMonitor
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from tests.fakes.single_node import SingleNode
+from tests.support.tls import self_signed
 from tests.unit.server.api.harness import open_api
+from tests.unit.server.http_server.forwarding.helpers import eventually
 from tests.unit.server.http_server.tls.server_certificates import issue_server_certificate
 from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
@@ -45,6 +49,21 @@ def watch(harness: Harness, tls: TlsConfig, ring: SingleNode | None = None, **fl
         cluster=ring or Ring(),
         plain_http=harness.services.activity.plain_http,
     )
+
+
+async def test_unusable_changed_files_are_reported_until_they_are_fixed(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(contexts, "_POLL_INTERVAL_SECONDS", 0.01)
+    certificate, key = self_signed(tmp_path)
+    valid_key = key.read_bytes()
+    async with open_harness() as harness:
+        monitor = watch(harness, TlsConfig(cert_file=certificate, key_file=key))
+        async with run_in_background(lambda: monitor.tls.watch_and_reload(lambda: None)):
+            key.write_text("truncated")
+            await eventually(lambda: monitor.tls.reload_error)
+            assert list(await monitor.check_tls_status()) == ["TLS files"]
+            key.write_bytes(valid_key)
+            await eventually(lambda: not monitor.tls.reload_error)
+            assert not await monitor.check_tls_status()
 
 
 async def get_alert_codes(harness: Harness) -> list[str]:

@@ -266,6 +266,7 @@ async def test_key_replacement_waits_for_an_import_with_another_key():
         assert "compromised" in (await buyer.upload(sign_csr(leaked_csr), status=400))["detail"]
 
         assert (await buyer.buy())["previous_needs_revocation"]
+        assert await buyer.admin.send("GET", "alerts?q=must+be+revoked")
         assert (await buyer.send("GET", "certificates"))[0]["status"] != "manual_renewal"
         problem = await buyer.upload(sign_csr(leaked_csr), leaked_key, status=400, allow_in_use=True)
         assert "compromised" in problem["detail"]

@@ -95,3 +95,11 @@ async def test_the_metric_has_the_date_and_a_flag_takes_precedence(tmp_path: Pat
     assert await watched.check_expiry() == {}
     name = "acme_manager_certificate_file_expires_timestamp_seconds"
     assert watched.registry.get_sample_value(name, {"setting": "server certificate"}) == (NOW + 90 * DAY).timestamp()
+
+
+async def test_ca_file_that_becomes_unreadable_alerts_until_it_is_restored(tmp_path: Path) -> None:
+    root = certificate("Root", NOW, NOW + YEAR)
+    watched, _ = watch(tmp_path)
+    for content, parts in ((root, []), (b"", ["unreadable issuer.internal.ca_bundle"]), (root, [])):
+        (tmp_path / "root").write_bytes(content)
+        assert list(await watched.check_expiry()) == parts

@@ -10,7 +10,6 @@ from zoneinfo import ZoneInfo
 import attrs
 import msgspec
 import pytest
-from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import SecretSource
 from acme_manager.common.errors import NoQuorum, StorageUnavailable
@@ -45,7 +44,6 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
         now.box.unheard = "Issuer"
         assert await now.after(first, minutes=15) == ["Issuer test is unavailable"]
         now.box.unheard = "-"
-        now.harness.services.notifier.last.clear()
         second = make_dispatcher(now.harness)  # the first leader was killed before the delivery was confirmed
         assert await now.after(second, minutes=1) == ["Issuer test is unavailable"]
         assert len(set(now.box.posts)) == 1
@@ -246,7 +244,7 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
             stored = (await now.harness.storage.get_consistent(KEY)).value
         assert stored is not None
         assert json.loads(stored["ledgers"])["hook"].keys() == {"problems", "digest"}  # nodes of version 11 may lead
-        assert now.harness.services.notifier.last["hook"].warning == "joe@x.example: 451 greylisted"
+        assert now.harness.services.notifier.get_last_attempt("hook").warning == "joe@x.example: 451 greylisted"
         failed.clear()
         await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
         assert got == ["all"]
@@ -314,21 +312,6 @@ async def test_renamed_receiver_keeps_its_delivery_state() -> None:
         assert [*await now.after(node), *await now.after(node, minutes=16)] == []
         now.harness.issuer_health.record_check("test", None)
         assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Resolved: Issuer test is unavailable"]
-
-
-async def test_removed_receiver_causes_no_alert_once_others_are_notified() -> None:
-    async with scene(name="left") as now:
-        notifier, settings = now.harness.services.notifier, now.harness.base.context.settings
-        now.box.refused = ""
-        assert (await notifier.send_test_message("left", "Somebody")).error
-        now.box.refused = "-"
-        [other] = (attrs.evolve(receiver, name="on-call") for receiver in settings.common.notifications)
-        settings.apply_config(
-            attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
-        )
-        with capture_logs() as logs:
-            await notifier.send_test_message("on-call", "Somebody")
-        assert [entry["resolved"] for entry in logs if entry["event"] == "notification sent"] == [True]
 
 
 async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved() -> None:

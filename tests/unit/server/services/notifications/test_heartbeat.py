@@ -115,7 +115,7 @@ async def test_failed_delivery_stops_the_heartbeat_also_after_a_failover(monitor
         assert not await leader.sends_heartbeat()
 
         leader.dispatcher = make_dispatcher(leader.harness)
-        leader.dispatcher.notifier.last.clear()
+        leader.dispatcher.notifier.forget_receiver("hook")  # as after a leader of an earlier release
         await leader.dispatcher.send_due_notifications()
         assert not await leader.sends_heartbeat()
 

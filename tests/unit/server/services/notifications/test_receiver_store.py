@@ -255,5 +255,7 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
         (title,) = await dispatch(paused=False, has_alert=True)
         assert "a.example" in title
         assert await dispatch(paused=True, has_alert=False) == []
-        assert not services.notifier.last, "every node forgets the last delivery, and with it a failure"
+        assert not services.notifier.get_last_attempt("hook"), (
+            "every node forgets the last delivery, and with it a failure"
+        )
         assert await dispatch(paused=False, has_alert=False) == []

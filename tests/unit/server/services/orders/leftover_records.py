@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import attrs
 from prometheus_client import CollectorRegistry
 
@@ -23,6 +25,7 @@ class LeftoverRecordSite:
     provider: MemoryProvider = attrs.field(factory=MemoryProvider)
     clock: MovableClock = attrs.field(factory=MovableClock)
     storage: MemoryStorage = attrs.field(factory=lambda: MemoryStorage(FixedClock()))
+    follow_ups: AsyncMock = attrs.field(factory=AsyncMock)
     registry: CollectorRegistry = attrs.field(factory=CollectorRegistry)
 
     def leader(self) -> OrphanedTxtRecords:
@@ -31,7 +34,9 @@ class LeftoverRecordSite:
             [BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: self.provider})]
         )
         solvers = DnsSolverFactory(OFFLINE, {}, DnsMetrics(self.registry), registry)
-        return OrphanedTxtRecords(solvers=solvers, storage=self.storage, clock=self.clock, prefix="certificates")
+        return OrphanedTxtRecords(
+            solvers=solvers, storage=self.storage, clock=self.clock, follow_ups=self.follow_ups, prefix="certificates"
+        )
 
 
 async def leave_records(leader: OrphanedTxtRecords, provider: MemoryProvider, *values: str) -> None:

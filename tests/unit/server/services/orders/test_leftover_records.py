@@ -101,6 +101,7 @@ async def test_removal_is_abandoned_after_a_month(site: LeftoverRecordSite) -> N
     with capture_logs() as logs:
         assert await site.leader().run_once() == {"removed": 1, "left": 0}
     assert (logs[-1]["event"].startswith("giving up"), logs[-1]["reason"]) == (True, "can't remove a")
+    assert site.follow_ups.record.await_args.args[0] == "leftover_txt_record"
     assert await site.storage.list(LEFT) == []
 
 

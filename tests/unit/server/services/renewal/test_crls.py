@@ -197,6 +197,7 @@ async def test_past_window_leads_to_the_revocation_in_the_crl(
         assert crls.deps.state.serials.look_up(stored.certificate.serial, ["test"]).is_revoked
         assert crls.revoked.has_leaked_key(stored)
         assert [entry["log_level"] for entry in logs if entry.get("leaked")] == ["error"]
+        assert [follow_up.kind for follow_up in crls.deps.follow_ups.list_open().values()] == ["leaked_key"]
         current = await certificates.get(stored.certificate.id)
         if csr:
             assert renewing.plans.describe_renewal(current.certificate)["new_key_wanted"]

@@ -151,6 +151,7 @@ async def test_compromise_of_an_earlier_version_spares_the_current_version_and_i
                 await harness.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
         assert harness.ca.revoked_serials == {serial_of(first.cert)}
         assert any(log["log_level"] == "error" and "replace-key" in log["event"] for log in logs)
+        assert [follow_up.kind for follow_up in harness.base.follow_ups.list_open().values()] == ["leaked_key"]
 
         params = certificate_params(san="www.example.com", revoke=True, reason="keyCompromise")
         replacement = await harness.certificates.update(ALICE, params)
