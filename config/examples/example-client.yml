@@ -96,7 +96,7 @@ certificate:
   # - install: shared            # only install this certificate, which the server manages
   #   bundle: true
 
-# destinations:                      # appliances and services that can't run an agent; see docs/deployment/destinations.md
+# destinations:                      # appliances and services that can't run an agent; see docs/deployment/agent.md
 #   - name: nas
 #     program: ssh
 #     env:

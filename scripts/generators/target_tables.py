@@ -4,60 +4,103 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Mapping
-from functools import partial
 
 from acme_manager.domain.targets.catalogue import list_offered_targets
 from acme_manager.domain.targets.model import Target, TargetGroup, list_placeholders
 from scripts.support.markdown_pages import Rows, Table
 
+# The products of the targets that serve several products, or that share a product. Otherwise, the name is the product.
+_PRODUCTS_BY_TARGET: Mapping[str, tuple[str, ...]] = {
+    "web-server": ("nginx", "Apache", "HAProxy", "Caddy"),
+    "container": ("Docker", "Podman"),
+    "mail": ("Postfix", "Dovecot"),
+    "files": ("Any Linux program that reads files",),
+    "nginx-mtls": ("nginx",),
+    "windows": ("Windows and IIS",),
+    "windows-import": ("Windows and IIS",),
+    "simple-acme": ("Windows and IIS",),
+    "kubernetes": ("Kubernetes",),
+    "cert-manager": ("Kubernetes",),
+    "ansible": ("Ansible",),
+    "fortigate-admin": ("FortiGate",),
+    "certbot-for-nginx": ("certbot",),
+    "certbot-for-haproxy": ("certbot",),
+    "lego-4": ("lego",),
+}
+# The products that have no target of their own, and the manual's example for each.
+_EXAMPLES_BY_PRODUCT: Mapping[str, str] = {
+    "PostgreSQL": "install.md#postgresql-and-other-programs-that-read-files",
+    "MariaDB": "../reference/agent-configuration.md#mariadb",
+    "Redis": "../reference/agent-configuration.md#redis",
+    **dict.fromkeys(("Exim", "MySQL", "RabbitMQ", "Valkey"), "../reference/agent-configuration.md#other-services"),
+}
+_TESTED_LABELS = {"yes": "tested", "mock": "mock", "no": "untested"}
 
-def _build_command_rows(group: TargetGroup, _present: Rows) -> Rows:
+
+def _list_all_targets() -> list[Target]:
+    return [target for group in TargetGroup for target in list_offered_targets(group)]
+
+
+def _build_product_rows(_present: Rows) -> Rows:
+    lines_by_product = defaultdict(list)
+    for target in _list_all_targets():
+        for product in _PRODUCTS_BY_TARGET.get(target.id, (target.name,)):
+            lines_by_product[product].append(_describe_target(target))
+    for product, example in _EXAMPLES_BY_PRODUCT.items():
+        lines_by_product[product].append(f"`files`: service, with [these settings]({example})")
+    rows = [[product, "<br>".join(lines_by_product[product])] for product in sorted(lines_by_product, key=str.casefold)]
+    return [["Product", "Targets"], *rows]
+
+
+def _describe_target(target: Target) -> str:
+    """Return a line with a target's ID, its kind of deployment, how far it is tested, and its limits."""
+    line = f"`{target.id}`: {_link_to_instructions(target)}"
+    if target.group is not TargetGroup.DOWNLOAD:
+        line += f", {_TESTED_LABELS[target.tested]}"
+    sentences = [line]
+    if target.summary and len(_PRODUCTS_BY_TARGET.get(target.id, ())) <= 1:  # otherwise, it describes other rows too
+        sentences.append(target.summary)
+    limits = _format_limits(target)
+    if limits and target.group is not TargetGroup.TRUST:  # the private CA's guide explains those limits
+        sentences.append(f"Limits: {limits}")
+    return ". ".join(sentences)
+
+
+def _link_to_instructions(target: Target) -> str:
+    match target.group:
+        case TargetGroup.LOCAL:
+            anchor = "web-servers" if target.id == "web-server" else "other-services"
+            return f"[service](install.md#{anchor})"
+        case TargetGroup.REMOTE:
+            anchor = "hooks-of-acmesh" if target.acmesh_hook else target.program
+            return f"[destination](../reference/destination-programs.md#{anchor})"
+        case TargetGroup.TRUST:
+            return "[service](../certificates/private-ca.md#configure-the-server)"
+        case TargetGroup.ACME:
+            anchor = re.sub(r"[^\w -]", "", target.name).lower().replace(" ", "-")
+            return f"[ACME client](acme-clients.md#{anchor})" if target.steps else "ACME client"
+        case TargetGroup.DOWNLOAD:
+            return "manual steps"
+
+
+def _build_flag_rows(_present: Rows) -> Rows:
     rows = []
-    for target in list_offered_targets(group):
+    for target in _list_all_targets():
         flags = ", ".join(f"`--{question.flag}`" for question in target.questions if question.asked)
-        rows.append([f"`{target.id}`", target.name, target.tested, flags])
-    return [["Target", "Used by", "Tested", "Flags"], *rows]
+        if flags:
+            rows.append([f"`{target.id}`", flags])
+    return [["Target", "Flags"], *rows]
 
 
-def _build_download_rows(_present: Rows) -> Rows:
-    rows = [[f"`{target.id}`", target.name, target.summary] for target in list_offered_targets(TargetGroup.DOWNLOAD)]
-    return [["Target", "Used by", "Description"], *rows]
-
-
-def _build_acme_client_rows(_present: Rows) -> Rows:
-    rows = []
-    for target in list_offered_targets(TargetGroup.ACME):
-        anchor = re.sub(r"[^\w -]", "", target.name).lower().replace(" ", "-")
-        name = f"[{target.name}](acme-clients.md#{anchor})" if target.steps else target.name
-        notes = "; ".join(filter(None, (target.summary, _format_limits(target))))
-        rows.append([name, f"`{target.id}`", target.tested, notes])
-    return [["Device or client", "Target", "Tested", "Notes"], *rows]
-
-
-def _build_destination_program_rows(_present: Rows) -> Rows:
-    rows = []
-    for target in list_offered_targets(TargetGroup.REMOTE):
-        if not target.acmesh_hook:
-            program = f"[`{target.program}`](../reference/destination-programs.md#{target.program})"
-            rows.append([target.name, target.tested, program, _format_limits(target)])
-    return [["Device", "Tested", "`program`", "Limits"], *rows]
-
-
-def _build_deploy_hook_rows(_present: Rows) -> Rows:
+def _build_acmesh_hook_rows(_present: Rows) -> Rows:
     rows = [
-        [
-            target.name,
-            target.tested,
-            f"`{target.acmesh_hook}`",
-            _format_variables(target),
-            target.side_effects,
-            _format_limits(target),
-        ]
+        [f"`{target.id}`", f"`{target.acmesh_hook}`", _format_variables(target), target.side_effects]
         for target in list_offered_targets(TargetGroup.REMOTE)
         if target.acmesh_hook
     ]
-    return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Each delivery", "Limits"], *rows]
+    return [["Target", "`ACMESH_HOOK`", "Variables", "Each delivery"], *rows]
 
 
 def _format_limits(target: Target) -> str:
@@ -74,15 +117,7 @@ def _format_variables(target: Target) -> str:
 
 
 TABLES: Mapping[str, Mapping[str, Table]] = {
-    "docs/deployment/targets.md": {
-        "Targets on a Linux host": partial(_build_command_rows, TargetGroup.LOCAL),
-        "Targets on another system": partial(_build_command_rows, TargetGroup.REMOTE),
-        "Targets that check client certificates": partial(_build_command_rows, TargetGroup.TRUST),
-        "Targets without an install command": _build_download_rows,
-    },
-    "docs/deployment/devices.md": {
-        "Devices with an ACME client": _build_acme_client_rows,
-        "Devices with a destination program": _build_destination_program_rows,
-        "Devices with an acme.sh deploy hook": _build_deploy_hook_rows,
-    },
+    "docs/deployment/systems.md": {"Products": _build_product_rows},
+    "docs/reference/agent-rules.md": {"Flags of each target": _build_flag_rows},
+    "docs/reference/destination-programs.md": {"Hooks of acme.sh": _build_acmesh_hook_rows},
 }

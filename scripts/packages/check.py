@@ -59,7 +59,7 @@ with open("/var/lib/dpkg/lock-frontend", "w") as file:
     time.sleep(9)
 """
 
-# Simulates a user of the web UI: logs in, requests a certificate, gets the install command, waits and renews.
+# Simulates a user of the web UI: logs in, gets the install command, requests a certificate, waits and renews.
 _WEB_UI_SCRIPT = r"""
 import html, http.cookiejar, re, ssl, sys, time, urllib.error, urllib.parse, urllib.request
 key, step, certificate = sys.argv[1], sys.argv[2], "me/public/www.example.com"
@@ -82,9 +82,8 @@ send("login", secret=key)
 names = {"owner": "me", "issuer": "public", "domain": "www.example.com"}
 if step == "line":
     wait("issuers", "name=public")
-    send("certificate-request", **names)
-    wait("certificates", "www.example.com")
-    print(re.search("<pre[^>]*>(curl .*?)</pre>", send("host-add", certificate=certificate))[1])
+    page = send("host-migrate", owner="me", issuer="public", names="www.example.com")
+    print(re.search("<pre[^>]*>(curl .*?)</pre>", page)[1])
 elif step == "wildcard":
     send("certificate-request", **names | {"issuer": "dns", "domain": "*.example.com"})
     wait("certificates", "*.example.com")
@@ -269,8 +268,6 @@ def check_initial_setup(system: DebianContainer, init: str) -> str:
     (site,) = (block.text for block in blocks(_PAGE) if block.language == "nginx")
     (system.root / "etc/nginx/conf.d/www.example.com.conf").write_text(site)
     system.run("systemctl reload nginx")
-    probe_command = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still use its old config
-    system.run(f"timeout 60 sh -c 'until {probe_command} | grep 502; do sleep 0.2; done'")
     output = system.type(init, *INIT_ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None or "The server is running." not in output:
@@ -278,7 +275,7 @@ def check_initial_setup(system: DebianContainer, init: str) -> str:
     system.expect("acme-manager-server --health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} line").strip()
     system.run(f"systemd-run --quiet python3 -c {shlex.quote(_HOLD_DPKG_LOCK_SCRIPT)}")
-    system.type(line.replace("sudo ", ""), "")  # confirms the prompt to change nginx's files
+    system.type(line.replace("sudo ", ""))
     system.expect(_VISIT.format(ca=15000), "Welcome to nginx")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} wait")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} production")

@@ -110,7 +110,7 @@ def _install_pre_issuance_hook(system: DebianContainer) -> None:
 def _check_ssh_deployment(system: DebianContainer) -> None:
     """Add the manual's destination to the agent's certificate, then check automatic and manual deployment."""
     system.run(_NAS)
-    manual = next(block.text for block in blocks("docs/deployment/destinations.md") if block.language == "yaml")
+    manual = next(block.text for block in blocks("docs/deployment/agent.md") if "program: ssh" in block.text)
     path = system.root / "etc/acme-manager/client-config.yml"
     config = yaml.safe_load(path.read_text())
     config["destinations"] = yaml.safe_load(manual)["destinations"]

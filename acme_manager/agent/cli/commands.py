@@ -50,7 +50,7 @@ _SERVICE_COMMAND = CliCommand(
     min_arguments=1,
     examples=("list", "change app --owner=1000", "remove app --dry-run"),
     flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceFlags",
-    manual_page="deployment/services.md",
+    manual_page="deployment/install.md",
     commands=(
         CliCommand(
             name="list",
@@ -59,7 +59,7 @@ _SERVICE_COMMAND = CliCommand(
             max_arguments=None,
             examples=("", "app --json"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceListFlags",
-            manual_page="deployment/services.md",
+            manual_page="deployment/install.md",
         ),
         CliCommand(
             name="change",
@@ -71,7 +71,7 @@ _SERVICE_COMMAND = CliCommand(
             max_arguments=1,
             examples=("app --check=localhost:8443", "app --certificate=wildcard", "nas --password-file=/root/password"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceChangeFlags",
-            manual_page="deployment/services.md",
+            manual_page="deployment/install.md",
         ),
         CliCommand(
             name="remove",
@@ -82,7 +82,7 @@ _SERVICE_COMMAND = CliCommand(
             max_arguments=1,
             examples=("app --dry-run", "app"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceRemoveFlags",
-            manual_page="deployment/services.md",
+            manual_page="deployment/install.md",
         ),
     ),
 )
@@ -153,7 +153,7 @@ AGENT = CliCommand(
             "only tests the login and shows what would change.",
             flags=("json", "dry-run"),
             examples=("firewall --dry-run", "firewall"),
-            manual_page="deployment/destinations.md",
+            manual_page="deployment/agent.md",
         ),
         _define_agent_command(
             "run-hooks",
@@ -163,7 +163,7 @@ AGENT = CliCommand(
             "exit code is 5 if a hook fails.",
             flags=("json", "dry-run"),
             examples=("", "www.example.com --client.config-path=new-config.yml"),
-            manual_page="deployment/deploy-hooks.md",
+            manual_page="deployment/agent.md",
         ),
         _define_agent_command(
             "report",
@@ -200,7 +200,7 @@ AGENT = CliCommand(
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
             examples=("--server=https://acme.example.com:8989", "--retry", "--undo"),
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
-            manual_page="deployment/agent.md",
+            manual_page="deployment/install.md",
         ),
         _SERVICE_COMMAND,
         CliCommand(

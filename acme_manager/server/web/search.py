@@ -22,7 +22,7 @@ from acme_manager.server.web.rendering.page import CommonPageQuery, render_page_
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 
 _MAX_HITS_PER_KIND = 8
-_TARGETS_MANUAL_PAGE = "manual/deployment/targets.html"
+_TARGETS_MANUAL_PAGE = "manual/deployment/systems.html"
 
 
 class _Section(msgspec.Struct, frozen=True):

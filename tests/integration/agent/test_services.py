@@ -1,4 +1,4 @@
-"""Runs the services of docs/deployment/deploy-hooks.md as the page configures them, with the packaged systemd unit.
+"""Runs the example services of docs/reference/agent-configuration.md, with the packaged systemd unit.
 
 It boots the files of this machine, below a layer in memory for everything that is written, and has no network.
 """
@@ -21,11 +21,11 @@ from tests.support.mutual_tls import SERVER_ISSUER
 
 pytestmark = pytest.mark.starts_first
 
-PAGE = (ROOT / "docs/deployment/deploy-hooks.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/reference/agent-configuration.md").read_text(encoding="utf-8")
 NOT_STARTED = ("Apache",)  # the headings of services that this test does not run
 CONFIG = "".join(
     block.text
-    for block in blocks("docs/deployment/deploy-hooks.md")
+    for block in blocks("docs/reference/agent-configuration.md")
     if block.language == "yaml" and block.heading not in NOT_STARTED
 )
 FILES = re.findall(r"(?ms)^`(/\S+)`[^\n]*:\n\n```\n(.*?)^```", PAGE)

@@ -26,7 +26,7 @@ HELP_PAGES: Mapping[str, str] = {
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
     "endpoints": "manual/certificates/endpoints.html",
-    "hosts": "manual/deployment/agent.html",
+    "hosts": "manual/deployment/install.html",
     "inventory": "manual/operations/web-ui.html#navigation",
     "issuers": "manual/certificates/certificate-authorities.html",
     "private-ca": "manual/certificates/private-ca.html",

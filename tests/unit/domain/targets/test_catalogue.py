@@ -113,8 +113,9 @@ async def test_further_acme_sh_device_needs_only_an_entry(monkeypatch: pytest.Mo
     monkeypatch.setattr(catalogue, "_load_group", groups.get)
 
     assert [target.id for target in search_targets("SHELF nas")] == ["shelf"]
-    assert "| `shelf` | Shelf NAS | no | `--shelf-pin-file`" in render_updated_page("docs/deployment/targets.md")
-    assert "`SHELF_PIN`" in render_updated_page("docs/deployment/devices.md")
+    assert "| Shelf NAS | `shelf`: [destination]" in render_updated_page("docs/deployment/systems.md")
+    assert "| `shelf` | `--shelf-pin-file`" in render_updated_page("docs/reference/agent-rules.md")
+    assert "`SHELF_PIN`" in render_updated_page("docs/reference/destination-programs.md")
     assert "shelf-pin-file" in str(declare_question_flags())
     destination = Destination(name="nas", program="acmesh", env={"ACMESH_HOOK": "shelf"})
     assert "SHELF_PIN" in describe_missing_variables(destination)

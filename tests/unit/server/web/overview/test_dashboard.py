@@ -432,7 +432,7 @@ async def test_empty_overview_shows_first_steps() -> None:
     async with open_api() as api:
         page = await (await owner(api)).get()
         links = [link["href"] for link in page.id("overview-main").all("a")]
-        assert links == ["certificate-request", "manual/deployment/agent.html", "findings"]
+        assert links == ["certificate-request", "manual/deployment/install.html", "findings"]
         reader = await (await owner(api, Scope.READ)).get()
         assert not reader.id("overview-main").all("a")
         assert "Ask an administrator" in reader.id("overview-main").text
