@@ -49,7 +49,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: BrowserUser, b
         expect(page.locator("h1 .status-reason")).to_have_text("In progress")
         alice.stay()
         assert read_serial(page) == first_serial
-    expect(page.locator("h1")).to_contain_text("At risk Copy outdated")
+    expect(page.locator("h1")).to_contain_text("At risk Download outdated")
     expect(page.locator("#details [data-copy]").first).not_to_have_attribute("data-copy", first_serial)
     assert alice.stayed()
 

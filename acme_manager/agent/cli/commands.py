@@ -54,7 +54,7 @@ _SERVICE_COMMAND = CliCommand(
     commands=(
         CliCommand(
             name="list",
-            summary="Show each service and destination: certificate, files, owner, reload command and last check.",
+            summary="Show each service and destination: certificate, files, owner, deploy hook and last check.",
             arguments="[NAME…]",
             max_arguments=None,
             examples=("", "app --json"),

@@ -71,7 +71,7 @@ class SetupFlags:
         "reload",
         "",
         "Only reload this web server, unless a user other than root can write its program or configuration. setup "
-        "uses this as the reload hook on hosts without systemd.",
+        "uses this as the deploy hook on hosts without systemd.",
         common=False,
     )
     root: str = flag(

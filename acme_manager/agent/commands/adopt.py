@@ -367,7 +367,7 @@ async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, st
     """
     if runner.flags.pull_only:
         return INVALID, (
-            "--import can't be used with --client.pull-only, because a pull-only agent would never renew the imported "
+            "--import can't be used with --client.pull-only, because the agent would never renew the imported "
             "certificates. Request the certificates on the server instead"
         )
     password = runner.flags.read_password()

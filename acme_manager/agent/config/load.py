@@ -330,7 +330,7 @@ def _validate_exports(
         elif export.folder.is_relative_to(common.certificate_dir):
             yield (*steps, "folder"), "must be outside 'certificate_dir'"
         if export.folder in folders:
-            yield (*steps, "folder"), "is already the folder of another export: give each export its own folder"
+            yield (*steps, "folder"), "is already the folder of another service: give each service its own folder"
         folders.add(export.folder)
         if problem := _describe_command_syntax_error(export.post_cmd_run, common):
             yield (*steps, "post_cmd_run"), problem

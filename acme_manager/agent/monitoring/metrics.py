@@ -126,7 +126,7 @@ class AgentMetrics:
             "lists them",
         )
         self.role = gauge(
-            "client_role", "Mode of the agent: 1 in full mode (it requests certificates), 2 in pull-only mode"
+            "client_role", "Role of the agent: 1 if it requests certificates, 2 if it only installs certificates"
         )
         self.server_unreachable = gauge(
             "client_server_unreachable", "1 while the agent can't fetch the list of certificates from any server"

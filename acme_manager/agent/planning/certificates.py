@@ -69,8 +69,8 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
         )
     if server_certificate is None:
         return subject.make_keep_step(
-            "the certificate is not requested, because the agent runs with --client.pull-only: see 'Switch from "
-            "pull-only to full mode' in the manual. If the certificate is already on the server, this token can't "
+            "the certificate is not requested, because the agent runs with --client.pull-only: see 'Let a host "
+            "request certificates' in the manual. If the certificate is already on the server, this token can't "
             f"read it. {_GRANT_ADVICE}"
         )
     if server_certificate.renewer is Renewer.CLIENT:

@@ -38,7 +38,7 @@ class HolderRules:
     - `rotates_secret`: the holder replaces its secret regularly, which leaves the end date unchanged (agent_secret.py).
     - `is_lasting`: the token has no renewal period, and by default no end date.
     - `needs_names`: without `domains` and `installs`, the token gets no certificates instead of all certificates.
-    - `may_be_person`: the holder can name and end the downloaded copies of people.
+    - `may_be_person`: the holder can name and end the downloaded files of people.
     """
 
     is_agent: bool = False

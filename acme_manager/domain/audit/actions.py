@@ -57,8 +57,10 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.renew": AuditActionDescription("Renewed a certificate", _CERTIFICATE),
     "certificate.pause": AuditActionDescription("Paused automatic renewal", _CERTIFICATE),
     "certificate.resume": AuditActionDescription("Resumed automatic renewal", _CERTIFICATE),
-    "certificate.download": AuditActionDescription("Downloaded a certificate for a device", _CERTIFICATE, "the place"),
-    "certificate.forget_copy": AuditActionDescription("Dismissed a downloaded copy", _CERTIFICATE, "the place"),
+    "certificate.download": AuditActionDescription(
+        "Downloaded a certificate for a device", _CERTIFICATE, "the location"
+    ),
+    "certificate.forget_copy": AuditActionDescription("Dismissed a downloaded file", _CERTIFICATE, "the location"),
     ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.import": AuditActionDescription("Imported a certificate", _CERTIFICATE, "the accepted warnings"),
     "certificate.csr": AuditActionDescription("Requested a CSR", _CERTIFICATE),

@@ -22,11 +22,11 @@ _MAX_ORDER_TOLERANCE = timedelta(days=1)  # certificates that were ordered toget
 
 
 class CopyState(enum.Enum):
-    """The state of a downloaded copy. The values are the labels."""
+    """The state of a downloaded file. The values are the labels."""
 
-    REVOKED = "Copy revoked"
-    EXPIRED = "Copy expired"
-    OUTDATED = "Copy outdated"
+    REVOKED = "Download revoked"
+    EXPIRED = "Download expired"
+    OUTDATED = "Download outdated"
     EARLIER = "Earlier version"  # nobody has to act: a script still has time, or the download had no key
     CURRENT = "Downloaded"
 

@@ -1,4 +1,4 @@
-"""The records of downloaded copies. Times are in Unix milliseconds."""
+"""The records of downloaded files. Times are in Unix milliseconds."""
 
 from __future__ import annotations
 

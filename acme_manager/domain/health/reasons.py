@@ -152,7 +152,7 @@ def _build_download_reason(download: DownloadStatus) -> HealthReason:
     """Return a reason without the name of the place, because anonymous viewers may see reasons."""
     return HealthReason(
         code=ReasonCode.COPY_OUTDATED,
-        message=f"A downloaded copy has an earlier version, which {download.describe_version()}.",
+        message=f"A downloaded file has an earlier version, which {download.describe_version()}.",
         steps=get_runbook_entry(download.runbook_key).steps,
         runbook_key=download.runbook_key,
         label=download.state.value,

@@ -83,7 +83,7 @@ def choose_unverified_label(inputs: ConditionInputs, condition: CertificateCondi
 
 
 def describe_download(download: DownloadStatus) -> Status:
-    """Return the status of a downloaded copy, which is never better than unverified, and never an outage."""
+    """Return the status of a downloaded file, which is never better than unverified, and never an outage."""
     is_usable = download.state in {CopyState.CURRENT, CopyState.EARLIER}
     return Status(Severity.QUIET if is_usable else Severity.WARN, download.state.value)
 

@@ -103,7 +103,7 @@ _DEPLOYMENT_COLUMNS: Columns = {
     "Deploy by": _format_deployment_deadline,
 }
 _PLACE_COLUMNS: Columns = {
-    "Place": "place",
+    "Location": "place",
     "Status": format_status,
     "Expires": lambda place: format_relative_time(place["expires_at"]),
     "Replaced by": lambda place: place["replaced_by"].replace("acme_client", "ACME client"),
@@ -255,7 +255,7 @@ def _print_details(details: JsonObject) -> None:
     _print_summary(details)
     print_deployments("Host", details["deployments"], lambda deployment: deployment["host"])
     places = [place for place in details.get("places", ()) if place["kind"] != "host"]  # older servers lack the field
-    print_section("Places without an agent", places, _PLACE_COLUMNS)
+    print_section("Deployments without an agent", places, _PLACE_COLUMNS)
     for attempt in details["attempts"][:1]:
         _print_attempt(attempt)
     print_section("Versions", details["versions"], _VERSION_COLUMNS)

@@ -72,7 +72,7 @@ _FILE_SUFFIXES = (".cer", ".cert", ".crt", ".der", ".jks", ".json", ".key", ".p7
 @click.option("--password-file", type=click.Path(readable=False), metavar="FILE", help="The password for pkcs12.")
 @click.option("--legacy", is_flag=True, help="Encrypt pkcs12 for Windows Server 2016 and older, and for old devices.")
 @click.option(
-    "--place", metavar="TEXT", help="Where you install the file. After each renewal, an alert names the place."
+    "--place", metavar="TEXT", help="Where you install the file. After each renewal, an alert names the location."
 )
 @click.option("--monitor", metavar="HOST:PORT", help="Check every hour that this address serves the current version.")
 @confirm_address_option
@@ -132,17 +132,17 @@ def download_certificate(
 
 @command("forget-copy", examples='acme-manager certificate forget-copy www.example.com --place "IIS on web-1"')
 @certificate_argument
-@click.option("--place", required=True, metavar="TEXT", help="The place, as 'certificate show' lists it.")
+@click.option("--place", required=True, metavar="TEXT", help="The location, as 'certificate show' lists it.")
 @click.pass_obj
 def forget_copy(session: Session, /, place: str, **selection: Any) -> None:
-    """Mark a downloaded copy as no longer used.
+    """Mark a downloaded file as no longer used.
 
-    The copy gets no more reminders, until the next download for its place.
+    The file gets no more reminders, until the next download for its location.
     """
     reference = find_certificate(session.client, **selection)
     body = {**reference.body, "place": place}
     session.client.request("POST", "/certificate/forget-copy", query={"owner": reference.owner}, body=body)
-    message = f"The copy '{place}' of {reference.label} gets no more reminders."
+    message = f"The download '{place}' of {reference.label} gets no more reminders."
     session.print_result({"id": reference.id, "place": place}, message)
 
 
@@ -160,7 +160,7 @@ def _build_copy_use(
 
 
 def _require_writable(path: Path) -> None:
-    """Raise InvalidInput before the download, because a download ends the reminder for its place."""
+    """Raise InvalidInput before the download, because a download ends the reminder for its location."""
     if not path.exists() and not os.access(path.parent, os.W_OK):
         raise InvalidInput(f"can't write {path}: the folder does not exist, or you may not write to the folder")
 

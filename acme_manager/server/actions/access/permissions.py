@@ -103,7 +103,7 @@ class Viewer:
         return self.token is not None and not self.token.rules.may_be_person
 
     def can_name_places(self, owner: str) -> bool:
-        """Return whether the viewer can say where downloaded copies of an owner's certificates are installed."""
+        """Return whether the viewer can say where downloaded files of an owner's certificates are installed."""
         return self.admin or (self.owner == owner and Scope.READ in self.scope and not self.is_machine)
 
     @property

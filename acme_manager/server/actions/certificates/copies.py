@@ -43,8 +43,8 @@ def require_copy_access(viewer: Viewer, owner: str) -> None:
     """Raise AccessDenied unless the viewer may name the place of a copy of an owner's certificate."""
     if not viewer.can_name_places(owner):
         raise AccessDenied(
-            "only an administrator, or the owner with the scope 'read', can name the place of a copy, and not with "
-            "the token of an agent or an ACME client: download without a place and an address, or use another login"
+            "only an administrator, or the owner with the scope 'read', can name a file's location, and not with "
+            "the token of an agent or an ACME client: download without a location and an address, or use another login"
         )
 
 
@@ -79,8 +79,8 @@ async def download_csr_copy(viewer: Viewer, certificate_id: CertificateId, use: 
     current_request().set_audit_subject(stored.certificate)
     if not can_download_csr_copy(viewer, stored.certificate):
         raise InvalidRequest(
-            "this certificate is not for your own CSR, so only a file with its private key can have a place: "
-            "download the key too, or omit the place and the address"
+            "this certificate is not for your own CSR, so only a file with its private key can have a location: "
+            "download the key too, or omit the location and the address"
         )
     response = _build_pem_download(stored, part)
     await record_copy(viewer, stored.certificate, use)
@@ -118,7 +118,7 @@ async def record_copy(viewer: Viewer, version: Certificate, use: CopyUse) -> Non
 
 
 async def mark_copy_unused(viewer: Viewer, certificate_id: CertificateId, place: str) -> None:
-    """End the reminders for a downloaded copy. The caller checks the scope. Raises NotFound and AccessDenied."""
+    """End the reminders for a downloaded file. The caller checks the scope. Raises NotFound and AccessDenied."""
     if viewer.is_machine:
         raise AccessDenied(
             "the token of an agent or an ACME client can't end the reminders for a copy: use your own login or token"

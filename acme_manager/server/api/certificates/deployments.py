@@ -77,9 +77,9 @@ def build_place_response(row: DeploymentRow) -> PlaceResponse:
 )
 @runs_on_leader("certificate.forget_copy")
 async def forget_copy() -> Response:
-    """Mark a downloaded copy of a certificate as no longer used.
+    """Mark a downloaded file of a certificate as no longer used.
 
-    The copy gets no more reminders, until the next download for its place. Requires the scope `update`. The
+    The file gets no more reminders, until the next download for its location. Requires the scope `update`. The
     token of an agent or an ACME client is refused.
     """
     viewer = authenticate_api_caller()

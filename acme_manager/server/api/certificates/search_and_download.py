@@ -250,7 +250,7 @@ class Pkcs12Params(CopyUseParams):
 
     `password` protects the file. `legacy` selects the weak encryption that old Windows and Java versions need.
     `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
-    monitored endpoint for the place, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
+    monitored endpoint for `place`, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
     """
 
     password: str = attrs.field(default="", repr=False)
@@ -263,7 +263,7 @@ class KeyDownloadParams(CopyUseParams):
 
     With `combined`, the certificate and its chain follow the key.
     `place` says where a person installs the file: an alert then names that place after each renewal. `address` adds a
-    monitored endpoint for the place, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
+    monitored endpoint for `place`, which needs the scope `create`. `confirmed_addresses` is as for any endpoint.
     """
 
     combined: bool = False

@@ -35,7 +35,7 @@ def _have_all_lapsed(records: Sequence[PlaceRecord], now: datetime) -> bool:
 # By the key of a certificate.
 DOWNLOAD_PLACES = Declaration[tuple[PlaceRecord, ...]](
     kind=keys.DOWNLOAD_PLACES,
-    title="Places of downloaded keys",
+    title="Locations of downloaded keys",
     entry_type=Codec(lambda _key, value: decode(value, type=tuple[PlaceRecord, ...])),
     layout=GrowingShards(),
     sharing=ShareValues("download-place/"),
@@ -74,13 +74,13 @@ class DownloadPlaces:
         self._records.require_loaded()
         if not self._records.is_supported:
             raise Conflict(
-                "the place of a download can't be recorded while some nodes run an older release: upgrade all nodes "
-                "first, or download without a place and an address"
+                "the location of a download can't be recorded while some nodes run an older release: upgrade all nodes "
+                "first, or download without a location and an address"
             )
         if not self._has_capacity(certificate, place):
             raise Conflict(
-                f"the server follows at most {MAX_PLACES_PER_CERTIFICATE} downloaded copies of a certificate: mark a "
-                "copy as no longer used, or reuse the name of a place"
+                f"the server follows at most {MAX_PLACES_PER_CERTIFICATE} downloaded files of a certificate: mark a "
+                "file as no longer used, or reuse the name of a location"
             )
 
     def add_download(self, certificate: Certificate, key_copy: KeyCopy, *, by: str, at: int) -> None:

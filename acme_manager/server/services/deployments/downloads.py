@@ -84,9 +84,9 @@ class DownloadedCopies:
                 await self._places.mark_unused(certificate, key_copy, entry.last_seen or now, by)
                 return
         if not followed:
-            raise NotFound("the certificate has no downloaded copy with reminders: check the certificate's name")
+            raise NotFound("the certificate has no downloaded file with reminders: check the certificate's name")
         places = format_truncated_name_list([f"'{entry.place}'" for entry in followed])
-        raise NotFound(f"the certificate has no downloaded copy in this place: use one of the places {places}")
+        raise NotFound(f"the certificate has no downloaded file in this location: use one of the locations {places}")
 
     def _list_callers(self, certificate: Certificate) -> Sequence[CertificateFetch]:
         """Return the latest callers, other than agents and ACME clients."""

@@ -175,7 +175,7 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         },
         Relation.PERSON_HAS_CERTIFICATE: {
             **_LOST_VERSION,
-            _DELETE: Outage("The downloaded copy expires without a new version, and without a reminder."),
+            _DELETE: Outage("The downloaded file expires without a new version, and without a reminder."),
             ImpactAction.TRANSFER: Outage("Only the new owner is reminded, and can download the next version."),
             ImpactAction.RENAME: Unaffected(),
         },

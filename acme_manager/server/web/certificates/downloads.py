@@ -1,4 +1,4 @@
-"""The downloads of a certificate's files, and the form that ends the reminders for a downloaded copy.
+"""The downloads of a certificate's files, and the form that ends the reminders for a downloaded file.
 
 Everyone who may read a certificate can download it as PEM. For keys, see actions/certificates/private_keys.py.
 """
@@ -92,7 +92,7 @@ async def download_pkcs12(viewer: Viewer, form: Form) -> Response:
 
 @form_handler(routes, "certificate-forget-copy", "certificate.forget_copy")
 async def submit_forget_copy(viewer: Viewer, form: Form) -> Response:
-    """Mark a downloaded copy as no longer used, and go to the certificate's deployments."""
+    """Mark a downloaded file as no longer used, and go to the certificate's deployments."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     await mark_copy_unused(viewer, certificate.id, form["place"])
     return redirect_to(build_certificate_page_url(certificate.id, tab="deployments", flash="copy-forgotten"))

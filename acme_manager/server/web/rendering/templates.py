@@ -64,7 +64,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "silence-ended": "The silence has ended.",
     "retrying": "All certificates that failed with this error are being retried, within the CAs' rate limits.",
     "renewing": "The renewal has started. The current certificate stays in use until the new one is ready.",
-    "copy-forgotten": "The copy gets no more reminders. To undo, download the key for its place again.",
+    "copy-forgotten": "The file gets no more reminders. To undo, download the key for its location again.",
     "renewal-paused": "Automatic renewal has been paused. To undo, select Resume renewal in the More menu.",
     "renewal-resumed": "Automatic renewal has been resumed.",
     "changed": "The certificate has been updated.",

@@ -216,7 +216,7 @@ async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     page = await (await administrator(api)).get()
     assert page.id("status").text.startswith("Outage possible in")
     assert page.root.all("title")[0].text.startswith("Outage possible on")
-    assert f"a downloaded copy of {SHOP} will expire" in page.id("status").text
+    assert f"a downloaded file of {SHOP} will expire" in page.id("status").text
     assert "Client token expires" in page.text
     renewed = attrs.evolve(token, renewal=TokenRenewalState(until=format_go_time(NOW + 700 * DAY), key="k"))
     api.harness.state.tokens.put(token.id, renewed)

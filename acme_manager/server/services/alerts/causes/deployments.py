@@ -64,7 +64,7 @@ class DeploymentCauses:
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
 
     def add_possible_cause(self, problem: Problem) -> None:
-        """Index a problem of a certificate, a host or a downloaded copy."""
+        """Index a problem of a certificate, a host or a downloaded file."""
         facts = problem.facts
         if isinstance(facts, CertificateCase):
             self._certificates[facts.id.key] = (problem.key, facts)

@@ -41,10 +41,10 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
         subject=Subject(ref=certificate.ref, resource=certificate),
         group=f"outdated {deployment.kind} {shared_by}",
         names=(title,),
-        reason=f"The copy '{deployment.place}' of {title} {status.describe_version()}",
+        reason=f"The download '{deployment.place}' of {title} {status.describe_version()}",
         since=status.reminded_since,
         escalated_at=status.reminded_since if status.state is CopyState.REVOKED else None,
-        fix=Fix(build_certificate_page_url(certificate.id, tab="deployments"), "View copies"),
+        fix=Fix(build_certificate_page_url(certificate.id, tab="deployments"), "View deployments"),
         facts=status,
         describe=_describe,
     )

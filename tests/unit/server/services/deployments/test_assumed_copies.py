@@ -1,4 +1,4 @@
-"""The reminders for downloaded copies, and the certificates that ACME clients stop renewing."""
+"""The reminders for downloaded files, and the certificates that ACME clients stop renewing."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_person_is_told_once_and_the_copy_lapses():
         for _ in range(11):
             site.wait(days=3)
             assert await site.notify() == []
-        assert await site.list_places() == {"IIS on erp-1": "Copy expired"}
+        assert await site.list_places() == {"IIS on erp-1": "Download expired"}
         site.wait(days=5)
         assert await site.list_places() == {}
         assert await site.send("GET", "alerts") == []
@@ -147,7 +147,7 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
         await site.download(place="NAS", address="127.0.0.1:8443")
         assert await check_and_list_titles() == []
         await site.renew()
-        assert await check_and_list_titles() == ["Replace the downloaded copy of www"]
+        assert await check_and_list_titles() == ["Replace the downloaded file of www"]
         site.network.servers["127.0.0.1"] = site.chain
         assert await check_and_list_titles() == []
         await site.renew()
@@ -188,7 +188,7 @@ async def test_advice_works_in_the_cli(tmp_path):
         for command, *options in (["download", "-o", str(tmp_path)], ["forget-copy"]):
             await site.renew()
             shown = await run_cli("certificate", "show", "www", environ=environ)
-            assert f"certificate {command} NAME --place PLACE" in " ".join(shown.stdout.split())
+            assert f"certificate {command} NAME --place LOCATION" in " ".join(shown.stdout.split())
             result = await run_cli("certificate", command, "www", "--place", "NAS", *options, environ=environ)
             assert result.exit_code == 0, result
             assert await site.send("GET", "alerts") == []
@@ -236,7 +236,7 @@ async def test_trying_the_token_elsewhere_does_not_hide_a_dead_script():
         await site.renew()
         site.wait(days=80)
         await site.fetch(address="192.0.2.2")
-        assert list((await site.list_places()).values()) == ["Copy outdated", "Downloaded"]
+        assert list((await site.list_places()).values()) == ["Download outdated", "Downloaded"]
 
 
 @pytest.mark.parametrize("reuses_key", [False, True])
@@ -251,7 +251,7 @@ async def test_only_a_download_of_the_key_is_followed(reuses_key):
         await site.fetch(path="certificates/download?name=www")
         site.wait(days=20)
         labels = sorted((await site.list_places()).values())
-        assert labels == ["Downloaded" if reuses_key else "Copy outdated", "Earlier version"]
+        assert labels == ["Downloaded" if reuses_key else "Download outdated", "Earlier version"]
 
 
 async def test_downloads_from_before_the_upgrade_are_listed_without_reminders():
@@ -285,7 +285,7 @@ async def test_place_outlasts_a_restart_and_the_retention_of_callers():
     async with open_site(storage=site.server.harness.storage) as restarted:
         restarted.wait(days=300)
         await restarted.renew()
-        assert await restarted.list_places() == {"NAS": "Copy outdated"}
+        assert await restarted.list_places() == {"NAS": "Download outdated"}
 
 
 @pytest.mark.exhaustive

@@ -34,7 +34,7 @@ async def test_certificate_without_its_key_is_a_copy_only_for_a_persons_csr(key_
         await site.fetch(program=program, path=f"certificates/download?name=www&part={part}")
         await site.renew()
         titles = [alert["title"] for alert in await site.send("GET", "alerts")]
-        assert any(title.startswith("Replace the downloaded copy") for title in titles) == is_reminded
+        assert any(title.startswith("Replace the downloaded file") for title in titles) == is_reminded
 
 
 @pytest.mark.exhaustive
@@ -50,7 +50,7 @@ async def test_copy_for_a_csr_is_named_and_replaced_in_the_web_ui():
 
         assert (await download("for a device", place="Printer", leaf="on")).body.count("BEGIN CERTIFICATE") == 1
         await site.renew()
-        assert await site.list_places() == {"Printer": "Copy outdated"}
+        assert await site.list_places() == {"Printer": "Download outdated"}
         await download("Download PEM")
         assert await site.list_places() == {"Printer": "Downloaded"}
 
@@ -72,7 +72,7 @@ async def test_copy_for_a_csr_is_named_and_replaced_in_a_terminal(tmp_path, monk
             assert await download("--place", "Printer", *options) == 0
             assert await site.list_places() == {"Printer": "Downloaded"}
             await site.renew()
-            assert await site.list_places() == {"Printer": "Copy outdated"}
+            assert await site.list_places() == {"Printer": "Download outdated"}
         assert [path.name for path in tmp_path.iterdir()] == ["www.crt"]
         assert await download("--part", "leaf", "--place", "Printer", "--monitor", "127.0.0.1:8443") == 0
         assert len(await site.send("GET", "endpoints")) == 1
@@ -84,7 +84,7 @@ async def test_certificate_alone_does_not_replace_a_copy_with_a_key():
         await site.download(place="IIS")
         await site.renew()
         await site.send("POST", "certificates/download?owner=alice", {"name": "www", "place": "IIS"}, status=400)
-        assert await site.list_places() == {"IIS": "Copy outdated"}
+        assert await site.list_places() == {"IIS": "Download outdated"}
 
 
 @pytest.mark.parametrize("machine", ["agent", "acme-client"])
@@ -104,4 +104,4 @@ async def test_machine_can_neither_name_nor_end_a_copy(machine, route):
             await site.fetch(program=program, token=token)
             await site.fetch(program=program, token=token, path="certificates/download?name=www")
         (copy,) = [place for place in (await site.read_details())["places"] if place["kind"] == "manual_download"]
-        assert (copy["place"], copy["display_status"]["label"]) == ("Download by Anna", "Copy outdated")
+        assert (copy["place"], copy["display_status"]["label"]) == ("Download by Anna", "Download outdated")
