@@ -15,6 +15,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from acme_manager.admin_cli.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
 from acme_manager.admin_cli.errors import InvalidInput, NoAccess
+from acme_manager.admin_cli.files import read_pem_blocks
 from acme_manager.admin_cli.x509 import parse_certificate
 from acme_manager.common.portable.no_proxy import should_bypass_proxy
 
@@ -129,6 +130,17 @@ def describe_network_error(error: Exception) -> str:
     return str(getattr(error, "strerror", None) or error)
 
 
+def _load_ca_file(tls: ssl.SSLContext, file_name: str) -> None:
+    """Trust the CAs in a file. A file that OpenSSL accepts keeps OpenSSL's trust settings. Raises InvalidInput."""
+    try:
+        try:
+            tls.load_verify_locations(file_name)
+        except ssl.SSLError:
+            tls.load_verify_locations(cadata="\n".join(read_pem_blocks(file_name, "CERTIFICATE")))
+    except OSError as error:
+        raise InvalidInput(f"can't use the CA file {file_name}: {error.strerror}") from None
+
+
 def _create_tls_context(context: Context, *, verify_ca: bool) -> ssl.SSLContext:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA may be the trust anchor
@@ -136,11 +148,7 @@ def _create_tls_context(context: Context, *, verify_ca: bool) -> ssl.SSLContext:
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
     elif context.ca_file:
-        try:
-            tls.load_verify_locations(context.ca_file)
-        except OSError as error:
-            reason = "it contains no certificate in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
-            raise InvalidInput(f"can't use the CA file {context.ca_file}: {reason}") from None
+        _load_ca_file(tls, context.ca_file)
     else:
         tls.load_default_certs()
     if context.client_cert_file:

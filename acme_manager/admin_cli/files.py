@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import click
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.overwriting import KEEP_ALL_SECRETS, OverwriteRule, check_overwrite
 from acme_manager.admin_cli.text import escape_control_characters
+from acme_manager.common.portable.text_files import decode_text
 
 STANDARD_STREAM = "-"
 MAX_INPUT_BYTES = 16 * 1024 * 1024
@@ -42,7 +42,7 @@ def read_input_file(name: str) -> bytes:
 def read_text_file(name: str) -> str:
     """Return the text in a file or standard input: UTF-8, or UTF-16 as PowerShell writes it. Raises InvalidInput."""
     try:
-        return _decode_text(read_input_file(name))
+        return decode_text(read_input_file(name))
     except UnicodeError:
         raise InvalidInput(f"can't read {name}: the file is not text in UTF-8") from None
 
@@ -53,21 +53,21 @@ def read_csv_file(name: str) -> str:
     if content.startswith(_WORKBOOK_SIGNATURES):
         raise InvalidInput(f"can't read {name}: the file is a workbook or an archive", "Save the sheet as a CSV file.")
     try:
-        return _decode_text(content)
+        return decode_text(content)
     except UnicodeError:
         return content.decode("cp1252", errors="replace")
 
 
-def _decode_text(content: bytes) -> str:
-    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
+def read_pem_blocks(file_name: str, label: str, *, needs_order: bool = False) -> list[str]:
+    """Return a file's objects of one kind as PEM. Anything else in the file, such as a private key, is never sent."""
+    from acme_manager.common.portable.pki_blocks import EncodedPkiFile, PkiFileError
 
-
-def read_pem_blocks(file_name: str, label: str) -> list[str]:
-    """Return the PEM blocks with this label. Anything else in the file, such as a private key, is never sent."""
-    blocks = re.findall(f"-----BEGIN {label}-----[^-]+-----END {label}-----", read_text_file(file_name))
-    if not blocks:
-        raise InvalidInput(f"{file_name} has no PEM block that starts with -----BEGIN {label}-----")
-    return blocks
+    file = EncodedPkiFile(read_input_file(file_name), name=file_name)
+    try:
+        blocks = file.require_pem_blocks(label, needs_order=needs_order)
+    except PkiFileError as error:
+        raise InvalidInput(f"{file_name} {error}") from None
+    return [block.strip() for block in blocks]
 
 
 def read_multiline_secret(file_name: str, field: str) -> str:

@@ -35,7 +35,8 @@ from acme_manager.agent.planning.model import FailedServerQuery
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest
-from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile
+from acme_manager.common.portable.pki_blocks import MAX_FILE_BYTES
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.client_validation import is_issued_by

@@ -49,6 +49,7 @@ from acme_manager.agent.files.folders import (
     write_text_durably,
 )
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
+from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.common.config import readers
 from acme_manager.common.config.document import (
@@ -70,6 +71,7 @@ from acme_manager.common.config.warnings import (
 )
 from acme_manager.common.errors import ConfigInvalid, ValidationError
 from acme_manager.common.ports.clock import Clock
+from acme_manager.common.util.files import read_text_file
 from acme_manager.domain.certificates.names import derive_certificate_name
 from acme_manager.domain.renewal.plan import parse_renewal_window
 
@@ -227,7 +229,7 @@ class LastValidConfigCache:
             return replace(self._loaded, load_error=error)
         if cache_file and not is_empty and (self._loaded is None or self._loaded.digest != loaded.digest):
             with suppress(OSError):
-                write_text_durably(cache_file, path.read_text())
+                write_text_durably(cache_file, read_text_file(path))
         self._loaded = loaded
         return loaded
 
@@ -437,6 +439,11 @@ class _AgentConfigReader(ParseContext):
 
     def read_certificate_entry(self, steps: KeyPath, raw: Any) -> ConfiguredCertificate | None:
         """Read a request or an `install` entry; None if it has errors."""
+        raw = self._read_ownership(steps, raw)
+        if isinstance(raw, dict) and isinstance(raw.get("exports"), list):
+            raw["exports"] = [
+                self._read_ownership((*steps, "exports", index), export) for index, export in enumerate(raw["exports"])
+            ]
         if not (isinstance(raw, dict) and "install" in raw):
             return self.read_section(steps, raw, ConfiguredCertificate)
         for key in sorted(REQUEST_SETTINGS & raw.keys()):
@@ -464,6 +471,20 @@ class _AgentConfigReader(ParseContext):
             if value is not None:
                 yield (key, index), value
 
+    def _read_ownership(self, steps: KeyPath, raw: Any) -> Any:
+        """Return a copy of a section with IDs as text, and with `owner: USER:GROUP` split into two settings."""
+        if not isinstance(raw, dict):
+            return raw
+        section = raw | {key: str(raw[key]) for key in OWNERSHIP_SETTINGS if type(raw.get(key)) is int}
+        if isinstance(section.get("owner"), str):
+            ownership = FileOwnership.parse(section["owner"])
+            section["owner"] = ownership.owner
+            if section.get("group") in (None, ""):
+                section["group"] = ownership.group
+            elif ownership.group not in ("", section["group"]):
+                self.add_strict_warning((*steps, "owner"), "has a group that 'group' overrides: remove one of the two")
+        return section
+
     def _restore_numbers_as_text(
         self, steps: KeyPath, raw: dict[str, Any], section: type[attrs.AttrsInstance]
     ) -> dict[str, Any]:
@@ -481,8 +502,6 @@ class _AgentConfigReader(ParseContext):
                     if 0 < value <= _MAX_MODE:
                         self.add_strict_warning(key_steps, str(error))
                         restored[key] = f"{value:04o}"
-            elif key in OWNERSHIP_SETTINGS:
-                restored[key] = str(value)
             elif value == 0 and fields[key].default == "":
                 self.add_strict_warning(key_steps, "is ignored, since YAML reads it as the number 0, not as text")
         return restored

@@ -114,8 +114,8 @@ class CertificateExport:
     service: Annotated[str, parse_service_name] = ""  # the service's name; empty: derived from the folder
     formats: Annotated[tuple[CertificateFileFormat, ...], _parse_file_formats] = ()  # besides key and full chain
     format_password: str = attrs.field(default="", repr=False)
-    owner: Annotated[str, _parse_name_or_id] = ""
-    group: Annotated[str, _parse_name_or_id] = ""  # may read the key
+    owner: str = ""
+    group: str = ""  # may read the key
     post_cmd_run: str = ""  # after the files in the folder have changed
     check: Annotated[str, parse_check_addresses] = ""
 
@@ -441,10 +441,6 @@ def parse_service_name(value: Any) -> str:
     if not re.fullmatch(r"\w[\w.@:-]{0,99}", readers.read_nonempty_string(value), re.ASCII):
         raise ValueError("must be a name like 'wiki', with up to 100 letters, digits and the characters . _ @ : -")
     return str(value)
-
-
-def _parse_name_or_id(value: Any) -> str:
-    return str(value) if type(value) is int else readers.read_string(value)
 
 
 def _parse_destination_name(value: Any) -> str:

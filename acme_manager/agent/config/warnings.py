@@ -225,14 +225,17 @@ def _find_file_layout_warnings(
 
 def _find_unknown_owners_and_groups(certificates: Sequence[ConfiguredCertificate]) -> Iterator[SettingError]:
     for index, certificate in enumerate(certificates):
-        for key, ownership in (
-            ("owner", FileOwnership(owner=certificate.owner)),
-            ("group", FileOwnership(group=certificate.group)),
-        ):
-            try:
-                ownership.resolve_uid_and_gid()
-            except LookupError as error:
-                yield ("certificate", index, key), str(error)
+        yield from _check_ownership(("certificate", index), certificate.owner, certificate.group)
+        for export_index, export in enumerate(certificate.exports):
+            yield from _check_ownership(("certificate", index, "exports", export_index), export.owner, export.group)
+
+
+def _check_ownership(steps: KeyPath, owner: str, group: str) -> Iterator[SettingError]:
+    for key, ownership in (("owner", FileOwnership(owner=owner)), ("group", FileOwnership(group=group))):
+        try:
+            ownership.resolve_uid_and_gid()
+        except LookupError as error:
+            yield (*steps, key), str(error)
 
 
 # The fourth field of mountinfo is the mounted path, relative to the root of its file system.

@@ -105,6 +105,12 @@ class FileOwnership(msgspec.Struct, frozen=True, kw_only=True):
     owner: str = ""
     group: str = ""
 
+    @classmethod
+    def parse(cls, text: str) -> FileOwnership:
+        """Parse USER, USER:GROUP or :GROUP."""
+        owner, _, group = text.partition(":")
+        return cls(owner=owner.strip(), group=group.strip())
+
     def resolve_uid_and_gid(self) -> tuple[int, int]:
         """Return the IDs of user and group, -1 for none. Raises LookupError if this host does not know one of them."""
         return (
@@ -197,9 +203,8 @@ def _resolve_user_or_group_id(name: str, kind: str, look_up_id: Callable[[str], 
         return look_up_id(name)
     if name.isascii() and name.isdecimal() and int(name) < _UNDEFINED_ID:
         return int(name)  # containers have users that their host has no name for
-    advice = f": create the {kind}, or correct the certificate's 'owner' or 'group' setting"
-    hint = ": set the user in 'owner' and the group in 'group'" if ":" in name else advice
-    raise LookupError(f"there is no {kind} '{name}' on this host{hint}")
+    advice = f"create the {kind}, or correct the certificate's 'owner' or 'group' setting"
+    raise LookupError(f"there is no {kind} '{name}' on this host: {advice}")
 
 
 def _read_extended_attribute(path: Path | int, name: str) -> bytes:

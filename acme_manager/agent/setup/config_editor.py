@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from operator import getitem
 from pathlib import Path
 from typing import Any
 
 import attrs
 
-from acme_manager.agent.config.model import TrustExport
+from acme_manager.agent.config.model import OWNERSHIP_SETTINGS, TrustExport
 from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.common.config.document import KeyPath, load_yaml_text
 from acme_manager.common.config.yaml_text import (
@@ -63,6 +66,11 @@ class ConfigEditor:
 
     def update(self, path: KeyPath, old: Mapping[str, Any], new: Mapping[str, Any]) -> None:
         """Write the settings that differ between two mappings, and remove the settings that only `old` has."""
+        if any(old.get(name) != new.get(name) for name in OWNERSHIP_SETTINGS):
+            written = reduce(getitem, path, load_yaml_text(self.text))
+            if FileOwnership.parse(str(written.get("owner"))).group:  # one line holds both settings
+                old = {name: value for name, value in old.items() if name not in OWNERSHIP_SETTINGS}
+                old |= {name: written[name] for name in OWNERSHIP_SETTINGS if name in written}
         for name, value in new.items():
             if value != old.get(name):
                 self._edit(set_yaml_value, (*path, name), value)

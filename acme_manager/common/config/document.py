@@ -18,11 +18,13 @@ import yaml
 
 from acme_manager.common.config.readers import describe_value_type
 from acme_manager.common.errors import ConfigInvalid, ValidationError
-from acme_manager.common.util.files import convert_utf16_to_utf8, describe_read_error
+from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.util.files import describe_read_error
 from acme_manager.domain.text.sanitize import contains_private_key
 
 _QUOTED_TEXT_PATTERN = r"('.'|'<[a-z ]+>')|'[^']+'|\"[^\"]{2,}\""  # the first group matches YAML's own quotations
 
+_INTEGER_TAG = "tag:yaml.org,2002:int"
 _UNICODE_SPACE_NAMES = {"\xa0": "a no-break space", "\u3000": "an ideographic space"}
 _MISPLACED_SPACE_PATTERN = re.compile(r"(?: |- )*(?:[\w.-]+:|-)?([\xa0\u3000])")
 """Matches a Unicode space where YAML needs a normal space. YAML reads a letter there, and often fails a line later."""
@@ -37,7 +39,8 @@ KeyPath = tuple[str | int, ...]
 class YamlDocument:
     """A parsed YAML file: its content, the line numbers of its values, errors about duplicate keys, and its bytes.
 
-    `number_literals` has the integers as they were written, because YAML reads 0400 as 256.
+    `number_literals` has the integers as they were written, because YAML reads 0400 as 256. `empty_anchors`
+    has the values like `&Secret`, which YAML reads as empty.
     """
 
     content: Any = attrs.field(repr=False)
@@ -45,6 +48,7 @@ class YamlDocument:
     duplicate_key_errors: Sequence[ValidationError]
     raw: bytes = attrs.field(repr=False)
     number_literals: Mapping[KeyPath, str]
+    empty_anchors: Sequence[KeyPath]
 
     @property
     def ends_with_newline(self) -> bool:
@@ -138,12 +142,25 @@ def _parse_yaml(raw: bytes) -> YamlDocument:
     collector.visit_node(node, ())
     content = None if node is None else loader.construct_document(node)
     return YamlDocument(
-        content, collector.line_numbers, tuple(collector.duplicate_key_errors), raw, collector.number_literals
+        content,
+        collector.line_numbers,
+        tuple(collector.duplicate_key_errors),
+        raw,
+        collector.number_literals,
+        tuple(collector.empty_anchors),
     )
 
 
 class SingleDocumentLoader(yaml.SafeLoader):
     """A safe YAML loader that ignores empty documents, such as the one that a `---` at the end of a file starts."""
+
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+        """Read `owner: 33:33` as text. Other keys keep YAML's base 60, because `timeout: 1:30` may mean 90 seconds."""
+        node = super().compose_node(parent, index)
+        is_owner = isinstance(index, yaml.ScalarNode) and index.value == "owner"
+        if is_owner and node is not None and node.tag == _INTEGER_TAG and ":" in node.value:
+            return yaml.ScalarNode(self.DEFAULT_SCALAR_TAG, node.value, node.start_mark, node.end_mark)
+        return node
 
     def get_single_node(self) -> yaml.Node | None:
         """Return the only document with content. Raises YAMLError."""
@@ -190,6 +207,7 @@ class _PositionCollector:
 
     line_numbers: dict[KeyPath, int] = attrs.field(factory=dict)
     number_literals: dict[KeyPath, str] = attrs.field(factory=dict)
+    empty_anchors: list[KeyPath] = attrs.field(factory=list)
     duplicate_key_errors: list[ValidationError] = attrs.field(factory=list)
     _visited_node_ids: set[int] = attrs.field(factory=set)  # aliases can make a document infinite
 
@@ -218,8 +236,12 @@ class _PositionCollector:
 
     def _record_position(self, key_path: KeyPath, step: str | int, line: int, node: yaml.Node) -> None:
         self.line_numbers[(*key_path, step)] = line + 1
-        if isinstance(node, yaml.ScalarNode) and node.tag == "tag:yaml.org,2002:int":
+        if isinstance(node, yaml.ScalarNode) and node.tag == _INTEGER_TAG:
             self.number_literals[(*key_path, step)] = node.value
+        if node.value == "" and node.tag == "tag:yaml.org,2002:null":
+            source = (node.start_mark.buffer or "")[node.start_mark.pointer : node.end_mark.pointer]
+            if source.startswith("&"):
+                self.empty_anchors.append((*key_path, step))
         self.visit_node(node, (*key_path, step))
 
 

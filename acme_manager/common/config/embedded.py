@@ -15,7 +15,8 @@ from acme_manager.common.config import readers
 from acme_manager.common.config.kubernetes import SERVICE_ACCOUNT_PATH
 from acme_manager.common.config.readers import Duration
 from acme_manager.common.config.schema import register_required_keys, register_section
-from acme_manager.common.util.files import convert_utf16_to_utf8, describe_read_error
+from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.util.files import describe_read_error
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 

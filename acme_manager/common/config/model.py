@@ -6,6 +6,7 @@ default" has been replaced by the default. Secrets never appear in a repr.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -341,6 +342,11 @@ def _read_acme_listen_address(value: Any) -> str:
     return text
 
 
+_EMPTY_KEY_HASHES = frozenset(  # of an unset variable, after `printf` or `echo`
+    hashlib.new(algorithm, key, usedforsecurity=False).hexdigest()
+    for algorithm in ("sha1", "sha256")
+    for key in (b"", b"\n")
+)
 ENV_REFERENCE_PREFIX = "env:"
 CRITICAL_ONLY = "critical"
 MIN_SEVERITIES = ("warning", CRITICAL_ONLY)
@@ -504,13 +510,14 @@ class Config:
     @property
     def admin_lockout_error(self) -> ValidationError | None:
         """An error if nobody can log in as an administrator, otherwise None."""
-        if not all(api_key.read_only for api_key in self.common.administrators) or (
-            self.ui.oidc and self.ui.oidc.admin_groups
-        ):
+        admin_hashes = {api_key.hash for api_key in self.common.administrators if not api_key.read_only}
+        if admin_hashes - _EMPTY_KEY_HASHES or (self.ui.oidc and self.ui.oidc.admin_groups):
             return None
+        setting = "common.api_key_hash" if self.common.api_key_hash else "common.api_keys"
+        problem = "has only the hash of an empty key" if admin_hashes else "is missing"
         return ValidationError(
-            "common.api_keys",
-            "is missing: nobody can log in as an administrator. Create an API key with `acme-manager-server api-key`",
+            setting,
+            f"{problem}: nobody can log in as an administrator. Create an API key with `acme-manager-server api-key`",
         )
 
 

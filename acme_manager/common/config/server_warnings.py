@@ -29,6 +29,10 @@ from acme_manager.common.config.warnings import (
 from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.notifications.email_settings import (
+    describe_invalid_recipient,
+    list_url_recipients,
+)
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 
 _UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
@@ -86,7 +90,7 @@ def _find_folder_and_plugin_warnings(document: YamlDocument, common: CommonConfi
 
 
 def _find_receiver_warnings(receivers: Iterable[NotificationReceiver]) -> Iterator[SettingError]:
-    """Yield warnings about team receivers without a placeholder, and about mail passwords that are sent without TLS."""
+    """Yield warnings about missing placeholders, invalid recipients, and mail passwords that are sent without TLS."""
     for number, receiver in enumerate(receivers):
         if (
             receiver.teams
@@ -99,7 +103,11 @@ def _find_receiver_warnings(receivers: Iterable[NotificationReceiver]) -> Iterat
                 f"must contain the placeholder {CONTACT_PLACEHOLDER}, which is replaced with each team's contact "
                 "address",
             )
-        match = _UNENCRYPTED_MAIL_URL.match(receiver.to) if isinstance(receiver.to, str) else None
+        url = receiver.to if isinstance(receiver.to, str) else ""
+        problem = describe_invalid_recipient(list_url_recipients(url.replace(CONTACT_PLACEHOLDER, "team@example.com")))
+        if problem:
+            yield ("common", "notifications", number, "to"), f"{problem} Correct or remove this recipient"
+        match = _UNENCRYPTED_MAIL_URL.match(url)
         if match and not is_loopback(match[1]):
             risk = "must begin with mailtos://, because the mail password can be intercepted without TLS"
             yield (

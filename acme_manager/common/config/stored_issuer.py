@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import attrs
-from cryptography import x509
 
 from acme_manager.common.config.http_stores import BUILTIN_RESPONDERS
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.config.model import ACME, VAULT_PKI, IssuerConfig
 from acme_manager.common.config.schema import parse_section
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
+from acme_manager.common.portable.pki_blocks import PkiFileError
+from acme_manager.common.util.pki_files import PkiFile, to_pem
 from acme_manager.domain.limits.sizes import KIB, limited_list_field, limited_text_field, validate_field_sizes
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name, to_stored_challenge_name
-from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 
 _ACME_FIELDS = (
     "ca_dir_url",
@@ -134,11 +134,9 @@ def _normalize_ca_bundle(text: str) -> str:
     if not text.strip():
         return ""
     try:
-        return "".join(map(certificate_to_pem, x509.load_pem_x509_certificates(text.encode())))
-    except (ValueError, x509.InvalidVersion):
-        raise InvalidRequest(
-            "'ca_bundle' must contain certificates in PEM: use the content of the file, not its path", "ca_bundle"
-        ) from None
+        return to_pem(PkiFile(text.encode(errors="replace"), decrypt=False).require_certificates())
+    except PkiFileError as error:
+        raise InvalidRequest(f"'ca_bundle' {error}. Use the content of the file, not its path", "ca_bundle") from None
 
 
 def _check_acme_fields(params: IssuerParams, current: IssuerParams | None) -> Iterator[tuple[str, str]]:

@@ -53,7 +53,7 @@ def find_ca_file_warnings(files: Iterable[tuple[KeyPath, Path]]) -> Iterator[Set
 
 
 def find_syntax_warnings(document: YamlDocument) -> Iterator[SettingError]:
-    """Yield warnings about typographic quotes, unexpanded placeholders and octal numbers in any configuration file."""
+    """Yield warnings about typographic quotes, unexpanded placeholders, and values that YAML misreads."""
     for key_path, value in walk_strings(document.content):
         if is_in_typographic_quotes(value):
             yield key_path, "is in typographic quotes, which become part of the value: use ' or \""
@@ -70,6 +70,10 @@ def find_syntax_warnings(document: YamlDocument) -> Iterator[SettingError]:
     for key_path, literal in document.number_literals.items():
         if re.fullmatch("[-+]?0[0-7_]*[1-7][0-7_]*", literal) and not str(key_path[-1]).endswith("_perm"):
             yield key_path, "begins with 0, so YAML reads it as an octal number: remove the leading 0"
+        if ":" in literal:
+            yield key_path, "contains ':', so YAML reads it as a base-60 number: write a plain number, or quote text"
+    for key_path in document.empty_anchors:
+        yield key_path, "is ignored, since YAML reads a value that begins with & as an anchor: put the value in quotes"
 
 
 def is_in_typographic_quotes(value: str) -> bool:

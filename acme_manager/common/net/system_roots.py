@@ -12,7 +12,8 @@ from pathlib import Path
 from cryptography import x509
 
 from acme_manager.common.net.tls import get_trust_store_fingerprint
-from acme_manager.common.util.pki_files import PkiFile, PkiFileError
+from acme_manager.common.portable.pki_blocks import PkiFileError
+from acme_manager.common.util.pki_files import PkiFile
 
 
 def read_system_roots() -> Sequence[x509.Certificate]:

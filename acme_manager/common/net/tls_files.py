@@ -73,7 +73,7 @@ def _convert_tls_file_errors(path: str | Path) -> Iterator[None]:
     """Turn the errors of reading a file into UnusableTlsFile."""
     from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415 see the module's docstring
 
-    from acme_manager.common.util.pki_files import PkiFileError  # noqa: PLC0415
+    from acme_manager.common.portable.pki_blocks import PkiFileError  # noqa: PLC0415
 
     try:
         yield

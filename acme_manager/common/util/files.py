@@ -11,13 +11,13 @@ import re
 import shutil
 import stat
 import tempfile
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, Self, cast
 
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.service_manager import is_in_container
 
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -179,17 +179,9 @@ class MemoryFiles:
             os.close(self.descriptors.pop())
 
 
-def convert_utf16_to_utf8(content: bytes) -> bytes:
-    """Convert UTF-16 with a byte order mark to UTF-8, and return other content unchanged.
-
-    PowerShell and some editors save UTF-16. Raises UnicodeDecodeError.
-    """
-    return content.decode("utf-16").encode() if content[:2] in {BOM_UTF16_LE, BOM_UTF16_BE} else content
-
-
 def read_text_file(path: Path) -> str:
     """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises OSError, UnicodeDecodeError."""
-    return convert_utf16_to_utf8(path.read_bytes()).decode("utf-8-sig")
+    return decode_text(path.read_bytes())
 
 
 def read_single_value_file(path: str | Path) -> str:
@@ -201,7 +193,7 @@ def read_single_value_file(path: str | Path) -> str:
         with Path(path).open("rb") as file:
             content = file.read(_MAX_VALUE_FILE_BYTES + 1)
         if len(content) <= _MAX_VALUE_FILE_BYTES:
-            return convert_utf16_to_utf8(content).decode("utf-8-sig").replace("\r\n", "\n").strip()
+            return decode_text(content).replace("\r\n", "\n").strip()
     except OSError as error:
         raise ValueError(error.strerror) from None
     except ValueError:

@@ -33,7 +33,8 @@ from cryptography.hazmat.primitives.asymmetric.types import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.util.pki_files import PkiFile, PkiObjectKind, encode_pem_block
+from acme_manager.common.portable.pki_blocks import PkiObjectKind, encode_pem_block
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.csr_extensions import read_csr_extensions
 from acme_manager.domain.certificates.names import (
     SPIFFE_SCHEME,

@@ -13,8 +13,9 @@ import msgspec
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from acme_manager.common.util.files import convert_utf16_to_utf8
-from acme_manager.common.util.pki_files import PkiFile, PkiFileError, PkiObjectKind
+from acme_manager.common.portable.pki_blocks import PkiFileError, PkiObjectKind
+from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.util.pki_files import PkiFile
 
 EXTENSION_PARSE_ERRORS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # these are not ValueErrors
 _HOST_NAME = re.compile(r"\S+\.\S+")

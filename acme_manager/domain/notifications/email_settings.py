@@ -6,7 +6,7 @@ Pass URLs in their normalized form.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from urllib.parse import quote, unquote
 
 import attrs
@@ -18,7 +18,16 @@ _SERVER_PATTERN = r"(?P<host>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\])(?P<port>:[0-9]{1
 _SMTP_SERVER = re.compile(_SERVER_PATTERN)
 _SMTP_URL = re.compile(rf"(?P<scheme>mailtos?)://(?:(?P<user>[^:/]+):(?P<password>[^@/]+)@)?{_SERVER_PATTERN}/?")
 # Apprise skips a recipient with stray punctuation, and still reports a successful delivery.
-_EMAIL_ADDRESS = re.compile(r"[\w.!#$%&'*+/=?^`{|}~-]+@[\w-]+(?:\.[\w-]+)*", re.ASCII)
+_EMAIL_ADDRESS = re.compile(r"[\w.!#$%&'*+/=?^`{|}~-]+@(?:[\w-]+(?:\.[\w-]+)*|\[[0-9.]+\])", re.ASCII)
+_RECIPIENT = re.compile(
+    r"""
+    (?:\s?"[^"]{0,200}"\s*|[^@,;<>]{0,200})<\s*([^<>\s]+)\s*>  # Name <address>
+    | (?:[^@,;<>:]{1,200}:\s*|[^@,;<>.]{1,200}\s)?  # Apprise also takes Name:address and Name address
+      (?:'([^,;\s]{1,320})'(?![^,;\s])|"([^,;\s]{1,320})"|([^,;\s@]{1,200}@[^,;\s]+))
+    | ([^,;\s]+)
+    """,
+    re.VERBOSE,
+)
 _SMTP_SCHEMES = {"starttls": "mailtos", "ssl": "mailtos", "insecure": "mailto"}  # by Apprise's option `mode`
 
 
@@ -110,9 +119,11 @@ def _validate_changes(changes: Mapping[str, str]) -> ValidationErrorCollector:
     if "sender" in changes and not _EMAIL_ADDRESS.fullmatch(changes["sender"]):
         errors.add_error("sender", "Enter the sender's email address, such as acme@example.com.")
     if "recipients" in changes:
-        recipients = _split_recipients(changes["recipients"])
-        if not recipients or not all(map(_EMAIL_ADDRESS.fullmatch, recipients)):
-            errors.add_error("recipients", "Enter the recipients' email addresses, separated by commas.")
+        recipients = split_recipients(changes["recipients"])
+        problem = describe_invalid_recipient(recipients)
+        if problem or not recipients:
+            message = f"{problem} Enter the recipients' email addresses, separated by commas."
+            errors.add_error("recipients", message.lstrip())
     return errors
 
 
@@ -122,13 +133,31 @@ def _build_options(changes: Mapping[str, str]) -> dict[str, str]:
         # Without this option, Apprise chooses the server for well-known domains.
         "smtp": re.sub(r":[0-9]+$", "", changes.get("smtp_server", "")),
         "from": changes.get("sender"),
-        "to": ",".join(_split_recipients(changes.get("recipients", ""))),
+        "to": ",".join(split_recipients(changes.get("recipients", ""))),
     }
     return {name: quote(value, safe="") for name, value in options.items() if value}
 
 
-def _split_recipients(text: str) -> list[str]:
-    return re.findall(r"[^,;\s]+", text)
+def split_recipients(text: str) -> list[str]:
+    """Return the addresses in a list of recipients, without display names. Invalid entries are included."""
+    return ["".join(groups) for groups in _RECIPIENT.findall(" ".join(text.split()))]
+
+
+def list_url_recipients(url: str, option_names: Collection[str] = ("to", "cc", "bcc")) -> list[str]:
+    """Return the recipients in the options of an email URL, including invalid entries. Other URLs have none."""
+    if url.partition("://")[0].lower() not in {*_SMTP_SCHEMES.values(), *MICROSOFT_365_SCHEMES}:
+        return []
+    options = re.findall(r"(?<=[?&;])(\w+)=(.*?)(?=&|;\w+=|$)", url)  # an option may be repeated
+    text = ",".join(unquote(value) for name, value in options if name.lower() in option_names)
+    return [recipient.rstrip(".") or recipient for recipient in split_recipients(text)]
+
+
+def describe_invalid_recipient(recipients: Iterable[str]) -> str:
+    """Return a sentence that names the first invalid recipient, or an empty string."""
+    for recipient in recipients:
+        if not _EMAIL_ADDRESS.fullmatch(recipient):
+            return f"{recipient!r} is not an email address."
+    return ""
 
 
 def _split_url(url: str) -> tuple[str, dict[str, str]]:

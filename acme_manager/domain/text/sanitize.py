@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.util.files import convert_utf16_to_utf8
-from acme_manager.common.util.pki_files import PkiFile, encode_pem_block
+from acme_manager.common.portable.pki_blocks import encode_pem_block
+from acme_manager.common.portable.text_files import decode_text
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 
 _CLEAN_SECRET = re.compile(r"[\w+/.~-]*={0,2}", re.ASCII)
@@ -51,7 +52,7 @@ def normalize_pasted_csr(text: str) -> str:
         file = base64.b64decode("".join(text.split()), validate=True)
         if _READABLE_CSR.search(file.decode("latin-1")):
             return text
-        lines = convert_utf16_to_utf8(file).decode("utf-8-sig")
+        lines = decode_text(file)
     if clean := _CLEAN_CSR.search(lines):
         return base64.b64encode(f"{clean[0]}\n".encode()).decode()
     csrs = PkiFile(lines.encode(errors="replace"), decrypt=False).csrs

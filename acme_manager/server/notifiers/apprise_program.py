@@ -28,13 +28,18 @@ from html import escape
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, ClassVar
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import urlsplit
 
 import requests
 
 from acme_manager.common.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.common.net.tls import create_client_tls_context, normalize_verify_flags
 from acme_manager.common.portable.no_proxy import is_loopback
+from acme_manager.domain.notifications.email_settings import (
+    describe_invalid_recipient,
+    list_url_recipients,
+    split_recipients,
+)
 from acme_manager.domain.notifications.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
 from acme_manager.shipped_plugin import with_quick_first_attempt
 
@@ -62,7 +67,6 @@ _ADVICE_BY_HOST_AND_STATUS = {
     ("graph.microsoft.com", 404): "Check that the sender has a mailbox in Exchange Online.",
 }
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
-_EMAIL_ADDRESS = re.compile(r"""[^\s,;:<>"']+(?:'[^\s,;:<>"'@]*)*@[^\s,;<>"']+""")
 _APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
@@ -293,7 +297,9 @@ def _patch_email_address_parser() -> None:
     parse_address = email_plugin.is_email
 
     def parse_address_with_apostrophes(text: str | None) -> dict[str, str]:
-        masked_text = _EMAIL_ADDRESS.sub(lambda match: match[0].replace("'", _APOSTROPHE_PLACEHOLDER), text or "")
+        masked_text = text or ""
+        for address in split_recipients(masked_text):
+            masked_text = masked_text.replace(address, address.replace("'", _APOSTROPHE_PLACEHOLDER))
         parts = parse_address(masked_text) or {}
         return {name: value.replace(_APOSTROPHE_PLACEHOLDER, "'") for name, value in parts.items()}
 
@@ -301,10 +307,14 @@ def _patch_email_address_parser() -> None:
 
 
 def correct_email_recipients(service: Any, tracker: AppriseDeliveryTracker, url: str) -> None:
-    """Restore the recipients whose domain Apprise has refused or shortened, such as `intranet` or `example.lan2`."""
-    options = parse_qsl(url.partition("?")[2].replace("+", "%2B"))  # Apprise doesn't read + as a space either
-    recipients = ",".join(value for name, value in options if name == "to")
-    addresses = dict.fromkeys(address.rstrip(".") for address in _EMAIL_ADDRESS.findall(recipients))
+    """Report the invalid recipients, which Apprise skips silently, and restore the valid recipients that it misreads.
+
+    Apprise refuses or shortens domains such as `intranet` or `example.lan2`.
+    """
+    invalid = [recipient for recipient in list_url_recipients(url) if describe_invalid_recipient([recipient])]
+    for recipient in invalid:
+        tracker.record_failure("This is not a valid address.", name=recipient, permanent=True)
+    addresses = dict.fromkeys(address for address in list_url_recipients(url, ["to"]) if address not in invalid)
     accepted_addresses = {address for _, address in service.targets}
     missing_addresses = [address for address in addresses if address not in accepted_addresses]
     service.targets = [

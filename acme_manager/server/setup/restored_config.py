@@ -20,7 +20,7 @@ from acme_manager.common.config.yaml_text import format_block_yaml, remove_yaml_
 from acme_manager.common.errors import BackupInvalid, Conflict, InvalidRequest
 from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.common.installation.referenced_files import FILE_REFERENCE_PREFIX
-from acme_manager.common.util.files import convert_utf16_to_utf8
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.server.services.backup.configuration import BackupConfiguration, is_restorable_file_name
 
 _EMBEDDED = ("storage", "embedded")
@@ -94,7 +94,7 @@ class ConfigRestorer:
     def _decode_config(self) -> str:
         """Return the text of `config.yml`, or an empty string if the text lacks the sections that must be adapted."""
         try:
-            text = _decode_text(self.saved.config)
+            text = decode_text(self.saved.config)
             sections = [_find_section(text, key_path) for key_path in (("common",), _EMBEDDED)]
         except (UnicodeDecodeError, yaml.YAMLError):
             return ""
@@ -138,7 +138,7 @@ class ConfigRestorer:
     def _is_secret_in_variable(self) -> bool:
         """Return True if the server gets the storage secret from a variable, which excludes a secret file."""
         try:
-            variables = dotenv.parse_dotenv(_decode_text(self.saved.env))
+            variables = dotenv.parse_dotenv(decode_text(self.saved.env))
         except ValueError:
             return False
         return bool(variables.get(SECRET_VARIABLE))
@@ -160,10 +160,6 @@ def _select_new_files(files: Mapping[Path, bytes]) -> dict[Path, bytes]:
             "Nothing was changed. Move the files away, and run the command again"
         )
     return {path: content for path, content in files.items() if path not in existing_paths}
-
-
-def _decode_text(content: bytes) -> str:
-    return convert_utf16_to_utf8(content).decode("utf-8-sig")
 
 
 def _find_section(text: str, key_path: KeyPath) -> Mapping[object, object] | None:

@@ -76,11 +76,14 @@ def _read_csr(file_name: str) -> str:
     """Return a CSR file in base64. A file with a private key is refused, so that the key never leaves this host."""
     import base64
 
+    from acme_manager.common.portable.pki_blocks import EncodedPkiFile
+
     content = read_input_file(file_name)
-    if b"PRIVATE KEY" in content:
+    file = EncodedPkiFile(content)
+    if b"PRIVATE KEY" in content or file.may_contain_private_key:
         raise InvalidInput(f"{file_name} contains a private key", "Nothing was sent. Give a file with only the CSR.")
     try:
-        check_csr(content)
+        check_csr(file.require_pem_blocks("CERTIFICATE REQUEST")[0].encode())
     except ValueError:
         raise InvalidInput(f"{file_name} is not a certificate signing request in PEM or DER format") from None
     return base64.b64encode(content).decode()

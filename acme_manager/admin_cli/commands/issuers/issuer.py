@@ -168,7 +168,11 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
     """Revoke any certificate of a private CA, even if the server has no record of it."""
     if bool(file_name) == bool(serial):
         raise InvalidInput("give either --file or --serial")
-    body = {"certificate": read_pem_blocks(file_name, "CERTIFICATE")[0]} if file_name else {"serial": serial}
+    body = (
+        {"certificate": read_pem_blocks(file_name, "CERTIFICATE", needs_order=True)[0]}
+        if file_name
+        else {"serial": serial}
+    )
     serial = serial or _read_serial(str(body["certificate"]), str(file_name))
     impacts = request_impacts(session, session.admin_client, "revoke", issuer=name, serials=[serial])
     action = f"Revoke the certificate {file_name or serial} of {name}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from os.path import expanduser
 from pathlib import Path
 from textwrap import indent
 
@@ -60,6 +61,7 @@ class TargetDialogue:
     asks_questions: bool = True  # False: even in a terminal, only flags change the defaults
     current: dict[str, str] = attrs.field(factory=dict, init=False)
     answers: dict[str, str] = attrs.field(factory=dict, init=False)
+    implied_values: dict[str, str] = attrs.field(factory=dict, init=False)  # by flag, as the port in an address
     retry_values: dict[str, str] = attrs.field(factory=dict, init=False)
 
     @property
@@ -90,7 +92,8 @@ class TargetDialogue:
         flag = f"--{question.flag}"
         validate = partial(_validate_answer, question, parse, self.current.get(question.name))
         has_default = bool(default) or question.optional or question.name in self.current
-        given = self.flag_values.get(question.flag) or self._find_earlier_value(question, default)
+        given = self.flag_values.get(question.flag) or self.implied_values.get(question.flag)
+        given = given or self._find_earlier_value(question, default)
         was_answered = has_default and self.earlier_values.get(question.flag) == ""
         if given == NO_ANSWER and question.optional:
             answer = ""
@@ -115,7 +118,7 @@ class TargetDialogue:
         elif not (question.secret and answer):
             self.retry_values[question.flag] = answer or NO_ANSWER
         elif given:
-            self.retry_values[question.flag] = str(Path(given).resolve())
+            self.retry_values[question.flag] = str(Path(given).expanduser().resolve())
         return answer
 
     def _find_default(self, question: Question) -> str:
@@ -161,7 +164,7 @@ def _format_prompt(question: Question, default: str = "") -> str:
 def _read_secret_file(path: str) -> str:
     """Return the secret in a file. Errors leave out the path, which may be the secret itself by mistake."""
     try:
-        secret = read_single_value_file(path)
+        secret = read_single_value_file(expanduser(path))  # noqa: PTH111 never raises
     except ValueError as error:
         raise ValueError(f"must name a readable file that contains the secret: {error}") from None
     if not secret:

@@ -126,7 +126,7 @@ class LocalTargetPlan:
     def _describe_deployment(self) -> Iterator[str]:
         settings = self.settings
         if isinstance(settings, CertificateExport):
-            owner = settings.owner or read_key_owner(settings).partition(":")[0] or "root"
+            owner = settings.owner or FileOwnership.parse(read_key_owner(settings)).owner or "root"
             yield f"The agent will keep these files up to date, with the owner {owner}:"
             for name in list_export_file_names(settings):
                 yield f"  {settings.folder / name}"

@@ -56,7 +56,7 @@ def find_container_user(engine: str, container: str) -> str:
     with suppress(HostCommandFailed):
         output = run_host_command([engine, "container", "inspect", "-f", "{{.State.Pid}}:{{.Config.User}}", container])
         process_id, _, user_and_group = output.strip().partition(":")
-        user = _read_process_user(process_id) or user_and_group.partition(":")[0]
+        user = _read_process_user(process_id) or FileOwnership.parse(user_and_group).owner
         if user.isdecimal() or user in _ROOT_USERS:
             return _omit_root(user)
     _print_notice(f"The user ID of the container '{container}' is unknown. Unless that user is root, give an owner.")

@@ -66,13 +66,13 @@ def _build_settings(dialogue: TargetDialogue, existing: LocalService | None) -> 
     settings = existing.settings if existing else CertificateExport(folder=Path(answers["folder"]))
     if isinstance(settings, CertificateExport):
         settings = attrs.evolve(settings, folder=Path(answers["folder"]))
-    owner, _, group = answers.get("owner", "").partition(":")
+    ownership = FileOwnership.parse(answers.get("owner", ""))
     settings = attrs.evolve(
         settings,
         formats=tuple(dict.fromkeys([*settings.formats, *map(CertificateFileFormat, dialogue.target.formats)])),
         format_password=answers.get(PASSWORD_QUESTION, ""),
-        owner=owner,
-        group=group,
+        owner=ownership.owner,
+        group=ownership.group,
         post_cmd_run=answers["reload-command"],
         check=answers["check"],
     )
@@ -143,9 +143,8 @@ def _parse_folder(text: str) -> str:
 
 
 def _parse_owner(text: str) -> str:
-    owner, _, group = text.partition(":")
     try:
-        FileOwnership(owner=owner, group=group).resolve_uid_and_gid()
+        FileOwnership.parse(text).resolve_uid_and_gid()
     except LookupError:
         raise ValueError(f"'{text}' is unknown on this host: enter USER or USER:GROUP, as names or IDs") from None
     return text

@@ -28,11 +28,12 @@ from acme_manager.common.errors import (
     InvalidRequest,
 )
 from acme_manager.common.portable.existing_root import CRL_REMINDER
+from acme_manager.common.portable.pki_blocks import MAX_FILE_BYTES, PkiObjectKind
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.files import open_for_atomic_replace
-from acme_manager.common.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, to_pem
+from acme_manager.common.util.pki_files import PkiFile, to_pem
 from acme_manager.domain.private_ca.offline_root import format_serials
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.cli.data.storage_flags import CaImportFlags, DryRunFlags

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from acme_manager.common.cli.prompts import SettingPrompter, prompt_until_valid
+from acme_manager.common.cli.prompts import SettingPrompter, parse_flag_value, prompt_until_valid
 from acme_manager.common.config.dns_provider_forms import DnsProviderField, DnsProviderForm
 from acme_manager.common.config.model import normalize_zone_name
 from acme_manager.common.config.stored_dns_credentials import (
@@ -18,6 +18,7 @@ from acme_manager.common.config.stored_dns_credentials import (
 from acme_manager.common.config.stored_issuer import IssuerParams, normalize_issuer
 from acme_manager.common.errors import ConfigInvalid, InvalidRequest
 from acme_manager.common.util.files import read_text_file
+from acme_manager.common.util.pki_files import PkiFile, to_pem
 from acme_manager.server.cli.installation.init_dns_provider import SelectedDnsProvider
 from acme_manager.server.dns.registry import validate_new_credentials
 from acme_manager.server.services.issuer_settings.record import IssuerSettingsRecord
@@ -76,5 +77,9 @@ def build_initial_entries(
 def _build_issuer(settings: Mapping[str, Any]) -> IssuerParams:
     fields = {key: value for key, value in settings.items() if key != "eab"}  # follows from `kid`
     if "ca_bundle" in fields:
-        fields["ca_bundle"] = read_text_file(Path(fields["ca_bundle"]))
+        fields["ca_bundle"] = parse_flag_value("--ca-bundle", _read_ca_bundle, fields["ca_bundle"])
     return normalize_issuer(IssuerParams(**fields), None)
+
+
+def _read_ca_bundle(path: str) -> str:
+    return to_pem(PkiFile.read(path).require_certificates())

@@ -21,8 +21,8 @@ from pyrage import passphrase as protected
 from pyrage import ssh, x25519
 
 from acme_manager.common.errors import BackupInvalid, InvalidRequest
+from acme_manager.common.portable.text_files import convert_utf16_to_utf8, decode_text
 from acme_manager.common.util.concurrency import unwrap_single_exception
-from acme_manager.common.util.files import convert_utf16_to_utf8
 
 Recipient = Any  # the classes have no common base
 Identity = Any
@@ -95,9 +95,9 @@ def parse_private_keys(content: bytes, passphrase: str = "") -> Sequence[Identit
     """
     content = unlock_key_file(content, passphrase)
     try:
-        if content.startswith(b"-----BEGIN"):
-            return [ssh.Identity.from_buffer(content)]
-        lines = [line.strip() for line in content.decode("utf-8-sig").splitlines()]
+        lines = [line.strip() for line in decode_text(content).strip().splitlines()]
+        if lines and lines[0].startswith("-----BEGIN"):
+            return [ssh.Identity.from_buffer("\n".join([*lines, ""]).encode())]
         identities = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
     except (pyrage.IdentityError, UnicodeDecodeError):
         identities = []

@@ -16,9 +16,10 @@ from cryptography import x509
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.net.system_roots import read_system_roots
 from acme_manager.common.net.tls import get_trust_store_fingerprint
+from acme_manager.common.portable.pki_blocks import PkiFileError
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.util.pki_files import PkiFile, PkiFileError
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.client_validation import TrustStore, validate_as_client
 from acme_manager.domain.certificates.verdict import Verdict
 from acme_manager.server.services.private_ca.administration import PrivateCaService

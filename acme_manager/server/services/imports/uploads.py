@@ -17,9 +17,10 @@ import trio
 from cryptography import x509
 
 from acme_manager.common.errors import InvalidRequest, NodeBusy
+from acme_manager.common.portable.pki_blocks import PkiObjectKind
 from acme_manager.common.util import pki_key_reader
 from acme_manager.common.util.concurrency import compute_in_thread, raise_on_timeout
-from acme_manager.common.util.pki_files import PkiFile, PkiObjectKind
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.common.util.pki_key_reader import FileContents, KeyReaderRequest, read_file_contents
 from acme_manager.domain.limits.sizes import (
     KIB,

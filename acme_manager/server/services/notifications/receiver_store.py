@@ -15,6 +15,10 @@ from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, Stora
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.records import limit_storage_wait
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.notifications.email_settings import (
+    describe_invalid_recipient,
+    list_url_recipients,
+)
 from acme_manager.domain.notifications.receiver_urls import (
     ReceiverType,
     build_unusable_url_error,
@@ -118,6 +122,9 @@ class ReceiverStore:
                 "some nodes run an older release, which does not accept this form of URL: upgrade all nodes first, or "
                 "add the receiver to config.yml"
             )
+        problem = describe_invalid_recipient(list_url_recipients(url))
+        if problem:
+            raise InvalidRequest(f"invalid 'url' parameter: {problem} Correct or remove this recipient", "url")
         if not await self._deps.context.is_usable_apprise_url(url):
             raise build_unusable_url_error(url)
 

@@ -35,14 +35,8 @@ from acme_manager.common.config.ui import OidcConfig
 from acme_manager.common.errors import ConfigInvalid, InvalidRequest
 from acme_manager.common.net.tls import create_client_tls_context, create_unverified_tls_context
 from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
-from acme_manager.common.util.pki_files import (
-    MAX_FILE_BYTES,
-    PkiFile,
-    PkiFileError,
-    PkiObjectKind,
-    encode_pem_block,
-    to_pem,
-)
+from acme_manager.common.portable.pki_blocks import MAX_FILE_BYTES, PkiFileError, PkiObjectKind, encode_pem_block
+from acme_manager.common.util.pki_files import PkiFile, to_pem
 from acme_manager.domain.certificates.keys import create_csr, parse_csr
 from acme_manager.domain.certificates.names import parse_san
 from acme_manager.domain.discovery.discovered import build_discovery_report_from_file
