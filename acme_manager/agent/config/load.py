@@ -63,6 +63,7 @@ from acme_manager.common.config.plugins import validate_plugins
 from acme_manager.common.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.config.warnings import (
+    EMPTY_ANCHOR_MESSAGE,
     find_syntax_warnings,
     find_vault_warnings,
     find_world_readable_secret_files,
@@ -112,7 +113,8 @@ class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
         return {
             identities_by_setting[warning.where]: f"'format_password' {warning.message}"
             for warning in self.strict_warnings
-            if warning.where in identities_by_setting
+            # Earlier releases renewed a certificate despite an anchor, so an upgrade must not stop those renewals.
+            if warning.where in identities_by_setting and not warning.message.startswith(EMPTY_ANCHOR_MESSAGE)
         }
 
 

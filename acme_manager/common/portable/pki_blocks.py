@@ -311,10 +311,11 @@ def iter_pkcs7_certificates(der: bytes) -> Iterator[bytes]:
         if not fields or fields[0] != _PKCS7_CERTIFICATES_TAG:
             raise ValueError("no certificates")
         certificates = _enter_element(fields)
-        while certificates and certificates[0] == _DER_SEQUENCE:
+        while certificates[:1] == bytes([_DER_SEQUENCE]):
             remaining = _skip_element(certificates)
             yield bytes(certificates[: len(certificates) - len(remaining)])
             certificates = remaining
+        _skip_element(certificates)  # only a truncated bundle ends here
     except ValueError:
         raise PkiFileError("contains a PKCS#7 bundle that is damaged, or of an unsupported type") from None
 

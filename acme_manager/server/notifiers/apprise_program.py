@@ -38,7 +38,6 @@ from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.domain.notifications.email_settings import (
     describe_invalid_recipient,
     list_url_recipients,
-    split_recipients,
 )
 from acme_manager.domain.notifications.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
 from acme_manager.shipped_plugin import with_quick_first_attempt
@@ -67,6 +66,8 @@ _ADVICE_BY_HOST_AND_STATUS = {
     ("graph.microsoft.com", 404): "Check that the sender has a mailbox in Exchange Online.",
 }
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
+_APOSTROPHE_IN_ADDRESS = re.compile(r"""(?<=[^\s,;:<>"])'(?=[^\s,;:<>"@]*@)""")
+_MISTYPED_ADDRESS = re.compile(r".+@.*|[\w.+-]+\.[A-Za-z]{2,}")  # a team's contact may have other text too
 _APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
@@ -297,9 +298,7 @@ def _patch_email_address_parser() -> None:
     parse_address = email_plugin.is_email
 
     def parse_address_with_apostrophes(text: str | None) -> dict[str, str]:
-        masked_text = text or ""
-        for address in split_recipients(masked_text):
-            masked_text = masked_text.replace(address, address.replace("'", _APOSTROPHE_PLACEHOLDER))
+        masked_text = _APOSTROPHE_IN_ADDRESS.sub(_APOSTROPHE_PLACEHOLDER, text or "")
         parts = parse_address(masked_text) or {}
         return {name: value.replace(_APOSTROPHE_PLACEHOLDER, "'") for name, value in parts.items()}
 
@@ -312,7 +311,7 @@ def correct_email_recipients(service: Any, tracker: AppriseDeliveryTracker, url:
     Apprise refuses or shortens domains such as `intranet` or `example.lan2`.
     """
     invalid = [recipient for recipient in list_url_recipients(url) if describe_invalid_recipient([recipient])]
-    for recipient in invalid:
+    for recipient in filter(_MISTYPED_ADDRESS.fullmatch, invalid):
         tracker.record_failure("This is not a valid address.", name=recipient, permanent=True)
     addresses = dict.fromkeys(address for address in list_url_recipients(url, ["to"]) if address not in invalid)
     accepted_addresses = {address for _, address in service.targets}

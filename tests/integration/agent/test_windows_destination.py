@@ -33,6 +33,9 @@ def read_fullchain(pfx_file: Path) -> str:
 async def test_central_certificate_store_gets_a_file_per_name_without_a_shell(tmp_path: Path) -> None:
     store = new_folder(tmp_path, "IIS's [central] store")
     async with sshd(tmp_path) as login:
+        identity = tmp_path / login["SSH_IDENTITY"]
+        login_key = identity.read_text()
+        identity.write_text(login_key.strip(), encoding="utf-8-sig", newline="\r\n")  # as a Windows editor saves it
         authorized_keys = tmp_path / (login["SSH_IDENTITY"] + ".pub")
         authorized_keys.write_text(f'command="internal-sftp" {authorized_keys.read_text()}')
         env = {**login, "PFX_PATH": f"{store}\\{{name}}.pfx", "PKCS12_PASSWORD": PASSWORD}

@@ -19,6 +19,7 @@ from datetime import timedelta
 from sys import intern
 
 import msgspec
+import prometheus_client
 import trio
 from msgspec.structs import replace
 
@@ -63,7 +64,14 @@ class CertificateEventCounts(msgspec.Struct, frozen=True, gc=False, omit_default
 class CertificateEventCounter:
     """Counts the events that `progress` publishes, by certificate. Enter `subscribed`, and run `flush_forever`."""
 
-    def __init__(self, shared: SharedMap, state: ClusterState, progress: IssuanceStepPublisher, clock: Clock) -> None:
+    def __init__(
+        self,
+        shared: SharedMap,
+        state: ClusterState,
+        progress: IssuanceStepPublisher,
+        clock: Clock,
+        registry: prometheus_client.CollectorRegistry,
+    ) -> None:
         self._state = state
         self._progress = progress
         self._clock = clock
@@ -71,6 +79,15 @@ class CertificateEventCounter:
         self._counts: dict[str, CertificateEventCounts] = {}  # by key in the map
         self._pending: dict[Labels, Counter[str]] = {}
         self._has_pending = trio.Event()
+        # `increase` misses the event that creates a series, as each new certificate does. These series start at 0.
+        self._totals = prometheus_client.Counter(
+            "acme_manager_certificate_events",
+            "Certificates that this node created, renewed or revoked as the leader",
+            ["event"],
+            registry=registry,
+        )
+        for event in EVENTS:
+            self._totals.labels(event)
 
     def all_counts(self) -> Collection[CertificateEventCounts]:
         """Return a view of all counts, which never decrease."""
@@ -79,6 +96,7 @@ class CertificateEventCounter:
     def count_event(self, event: str, id: CertificateId) -> None:
         """Count one event; it shows within about a second."""
         self._pending.setdefault((id.issuer, id.owner, id.domain, id.name), Counter())[event] += 1
+        self._totals.labels(event).inc()
         self._has_pending.set()
 
     @contextmanager

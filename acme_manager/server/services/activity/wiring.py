@@ -47,7 +47,7 @@ def build_activity_services(deps: NodeDeps) -> ActivityServices:
     services = ActivityServices(
         progress=progress,
         attempts=IssuanceAttemptLog(ring, progress, clock),
-        counters=CertificateEventCounter(ring, state, progress, clock),
+        counters=CertificateEventCounter(ring, state, progress, clock, context.registry),
         changes=CertificateLongPoll(state, clock),
         signals=UiChangeNotifier(state, ring, context.issuer_health),
         worker_runs=worker_runs,

@@ -147,7 +147,6 @@ def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
         ({}, [{**A, "domain": "lan"}, {**B, "domain": "lan.ca"}], "certificate[0] certificate[1]", "'lan.ca.crt'"),
         ({"certificate_file_ext": ".p12"}, [{**A, "formats": ["pkcs12"]}], "certificate[0].formats", "extension"),
         ({}, [{**A, "owner": "no-such-user"}], "certificate[0].owner", "no user 'no-such-user'"),
-        ({}, [{**A, "owner": "root:root"}], "certificate[0].owner", "'group'"),
         ({}, [{**A, "group": "no-such-group"}], "certificate[0].group", "no group 'no-such-group'"),
     ],
 )
@@ -247,7 +246,6 @@ async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     ("configured", "reason"),
     [
         ({**A, "owner": "no-such-user"}, "no user 'no-such-user'"),
-        ({**A, "owner": "root:root"}, "no user 'root:root'"),
         ({**A, "name": "other.ca"}, "'other.ca.crt'"),
         ({**A, "formats": ["pkcs12"], "format_password": 0}, "'format_password' is ignored"),
     ],

@@ -96,3 +96,55 @@ def test_retry_never_drops_an_optional_password(tmp_path: Path, monkeypatch: pyt
     assert retry.ask(question, default="configured") == "configured"
     monkeypatch.setattr("acme_manager.common.cli.prompts.getpass", lambda _prompt: "typed")
     assert attrs.evolve(retry, prompter=SettingPrompter(is_interactive=True)).ask(question) == "typed"
+
+
+def answer_login_questions(target_id, flags):
+    target = require_target(target_id)
+    dialogue = TargetDialogue(target=target, prompter=SettingPrompter(is_interactive=False), flag_values=flags)
+    names = {"address", "port", "user", *flags}
+    ask_open_questions(dialogue, [question for question in target.questions if question.name in names])
+    return " ".join(dialogue.answers.values())
+
+
+@pytest.mark.parametrize(
+    ("target_id", "flags", "answers"),
+    [
+        ("synology", {"address": "https://NAS:5443/", "user": "ann"}, "nas 5443 ann"),
+        ("ssh", {"address": "ann@nas"}, "nas 22 ann"),
+        ("ssh", {"address": "ssh://ann@[2001:db8::1]:2222"}, "[2001:db8::1] 2222 ann"),
+        ("windows", {"address": "ann@corp@iis", "pfx-path": r'"C:\a.pfx"'}, r"iis 22 ann@corp C:\a.pfx"),
+        ("truenas", {"address": "nas:443"}, "nas"),
+        (
+            "proxmox-ve",
+            {"address": "https://pve:8006/#v1:0", "user": "root@pam", "token-name": "root@pam!a"},
+            "pve root a",
+        ),
+    ],
+)
+def test_pasted_login_is_split_into_answers(target_id, flags, answers):
+    assert answer_login_questions(target_id, flags) == answers
+
+
+@pytest.mark.parametrize(
+    ("target_id", "flags", "message"),
+    [
+        ("synology", {"address": "http://nas:5000"}, "must start with https://"),
+        ("synology", {"address": "https://nas/dsm"}, "without a path"),
+        ("ssh", {"address": f"ann:{SECRET}@nas"}, "must be a host name"),
+        ("ssh", {"address": "ann@nas", "user": "ben"}, "another user"),
+        ("truenas", {"address": "nas:8443"}, "remove the port"),
+        ("proxmox-ve", {"address": "pve", "user": "ann@pve"}, "DEPLOY_PROXMOXVE_USER_REALM"),
+        ("proxmox-ve", {"address": "pve", "token-name": "ann@pam!a"}, "--user"),
+    ],
+)
+def test_no_part_of_a_pasted_login_is_ignored(target_id, flags, message):
+    with pytest.raises(ConfigInvalid, match=message) as raised:
+        answer_login_questions(target_id, flags)
+    assert SECRET not in str(raised.value)
+
+
+def test_public_ssh_key_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "id.pub").write_text("ssh-ed25519 AAAA ann@host\n")
+    with pytest.raises(ConfigInvalid, match="is a public key"):
+        answer_login_questions("ssh", {"address": "ann@nas", "ssh-key": "~/id.pub"})

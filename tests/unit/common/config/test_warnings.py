@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 from textwrap import indent
 
@@ -9,7 +10,7 @@ import pytest
 
 from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.load import ConfigSources
-from acme_manager.common.config.model import Config
+from acme_manager.common.config.model import CommonConfig, Config
 from acme_manager.common.errors import ConfigInvalid
 from tests.support.tls import self_signed
 from tests.unit.common.config.samples import CLEAN
@@ -46,6 +47,12 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_configured(tmp_pat
             "common:\n  plugins: [{name: p, path: /bin/true, checksum: 0}]",
             "common.plugins[0].checksum",
             "file is not verified",
+        ),
+        (
+            "common:",
+            "common:\n  notifications: [{name: n, to: 'mailtos://m.test?to=a@m.test;b.m.test'}]",
+            "common.notifications[0].to",
+            "'b.m.test' is not an email address",
         ),
         ("you@example.com", "you@", "issuer.letsencrypt.contact", "e-mail address"),
         (
@@ -208,3 +215,9 @@ def test_a_file_with_variables_must_exist_unless_it_is_the_usual_one(tmp_path: P
 def test_quotation_marks_pasted_from_a_chat_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid, match=r"pasted a code block, remove its ``` lines \(line 1"):
         read(tmp_path, "common:\n", "```yaml\ncommon:\n")
+
+
+@pytest.mark.parametrize("key", [b"", b"\n"])
+def test_hash_of_an_empty_key_is_no_administrator(key: bytes) -> None:
+    config = Config(common=CommonConfig(api_key_hash=hashlib.sha256(key).hexdigest()), issuers={}, vault=None)
+    assert "hash of an empty key" in str(config.admin_lockout_error)

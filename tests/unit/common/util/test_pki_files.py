@@ -24,6 +24,9 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
+from acme_manager.admin_cli import connection
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import read_pem_blocks
 from acme_manager.agent.commands.adopt import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring import metrics as agent_metrics
@@ -279,3 +282,22 @@ def test_damaged_files_never_raise_an_unexpected_error(rounds):
         with suppress(PkiFileError):
             find_leaf_certificates(file)
     assert 0 < unreadable < rounds
+
+
+@pytest.mark.parametrize("name", sorted(CERTIFICATE_FORMATS.keys() - {"PKCS#12"}))
+def test_cli_reads_the_same_certificates(tmp_path, name):
+    path = str(saved(tmp_path, name, CERTIFICATE_FORMATS[name]([INTERMEDIATE, ROOT])))
+    assert set(read_pem_blocks(path, "CERTIFICATE")) == {to_pem([ca]).strip() for ca in (INTERMEDIATE, ROOT)}
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    connection._load_ca_file(context, path)
+    assert len(context.get_ca_certs()) == 2
+    if "PKCS#7" in name:  # `issuer revoke` must not take a CA for the leaf
+        with pytest.raises(InvalidInput, match="several certificates"):
+            read_pem_blocks(path, "CERTIFICATE", needs_order=True)
+
+
+def test_pkcs7_with_indefinite_lengths_is_read():
+    start = bytes.fromhex("3080 06092a864886f70d010702 a080 3080 020101 3100 3080 06092a864886f70d010701 0000 a080")
+    content = start + ROOT.public_bytes(Encoding.DER)
+    assert PkiFile(content + bytes.fromhex("0000 3100 0000 0000 0000")).require_certificates() == [ROOT]
+    assert not any(PkiFile(content[:end]).certificates for end in range(len(content)))

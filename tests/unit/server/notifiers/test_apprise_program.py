@@ -64,6 +64,7 @@ def parse_url(url: str) -> Any:
         ("https://discord.com/channels/1/2", False),
         ("mailto://mail.example.com?to=ann@example.com", False),
         (f"{EMAIL}&to=nobody", False),
+        (f"{EMAIL}&to=ann@example.com,ben.example.com", False),
     ],
 )
 def test_apprise_decides_whether_an_allowed_url_is_usable(url: str, is_usable: bool) -> None:

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
+from prometheus_client import CollectorRegistry
 
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.util.concurrency import run_in_background
@@ -46,7 +47,7 @@ def values(counters: CertificateEventCounter) -> dict[tuple[str, Labels], int]:
 @asynccontextmanager
 async def _node(shared: SingleNode, clock: MovableClock | None = None) -> AsyncIterator[_Node]:
     state, progress = ClusterState(shared), IssuanceStepPublisher()
-    counters = CertificateEventCounter(shared, state, progress, clock or MovableClock())
+    counters = CertificateEventCounter(shared, state, progress, clock or MovableClock(), CollectorRegistry())
     with state.subscribed(), counters.subscribed():
         async with run_in_background(counters.flush_forever):
             await trio.testing.wait_all_tasks_blocked()
@@ -165,3 +166,14 @@ async def test_the_counts_of_deleted_certificates_become_sums_that_never_decreas
                 (REVOKED, whole): 1,
             }
         assert len(list(shared.items("counter/"))) == 2
+
+
+@pytest.mark.parametrize("event", EVENTS)
+async def test_first_event_increases_an_existing_series(event):
+    shared = SingleNode()
+    registry = CollectorRegistry()
+    counters = CertificateEventCounter(shared, ClusterState(shared), IssuanceStepPublisher(), MovableClock(), registry)
+    series = ("acme_manager_certificate_events_total", {"event": event})
+    assert registry.get_sample_value(*series) == 0
+    counters.count_event(event, ID)
+    assert registry.get_sample_value(*series) == 1

@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 import pytest
 import trio
+from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
@@ -70,7 +71,7 @@ class Shelf:
 def shelf() -> Iterator[Shelf]:
     cluster, clock = SingleNode(), MovableClock()
     state = ClusterState(cluster)
-    counters = CertificateEventCounter(cluster, state, IssuanceStepPublisher(), clock)
+    counters = CertificateEventCounter(cluster, state, IssuanceStepPublisher(), clock, CollectorRegistry())
     plans = RenewalPlanner(state, settings_with(CommonConfig()), clock)
     reports = make_host_registry(cluster, clock)
     with state.subscribed(), reports.subscribed(), counters.subscribed():

@@ -76,3 +76,11 @@ async def test_stored_password_is_never_sent_to_a_changed_server(tmp_path):
         assert get_url(api).startswith("mailtos://acme:new%2Fpassword@other.test?")
         await Site(server).run(*update, "relay.test", "--clear", "smtp-user")
         assert get_url(api).startswith("mailtos://relay.test?")
+
+
+async def test_url_and_field_read_the_same_recipients():
+    async with open_api() as api:
+        assert await save(api, type="email", url=f"{URL}&cc=a@example.com,b.example.com") == 400
+        await save(api, type="email", url=URL)
+        assert await save(api, recipients='Ann B. Lee <a@example.com>; "Doe, Ben" <b@example.com>') == 200
+        assert get_url(api).endswith("&to=a%40example.com%2Cb%40example.com")
