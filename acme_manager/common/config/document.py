@@ -154,11 +154,11 @@ def _parse_yaml(raw: bytes) -> YamlDocument:
 class SingleDocumentLoader(yaml.SafeLoader):
     """A safe YAML loader that ignores empty documents, such as the one that a `---` at the end of a file starts."""
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
         """Read `owner: 33:33` as text. Other keys keep YAML's base 60, because `timeout: 1:30` may mean 90 seconds."""
         node = super().compose_node(parent, index)
         is_owner = isinstance(index, yaml.ScalarNode) and index.value == "owner"
-        if is_owner and node is not None and node.tag == _INTEGER_TAG and ":" in node.value:
+        if is_owner and node.tag == _INTEGER_TAG and ":" in node.value:
             return yaml.ScalarNode(self.DEFAULT_SCALAR_TAG, node.value, node.start_mark, node.end_mark)
         return node
 

@@ -342,6 +342,6 @@ def _skip_element(data: memoryview) -> memoryview:
         if start + length > len(data):
             break
         data = data[start + length :]
-        if depth == 0:
+        if depth <= 0:
             return data
     raise ValueError("truncated")

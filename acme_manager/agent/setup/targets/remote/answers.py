@@ -64,7 +64,8 @@ def ask_open_questions(dialogue: TargetDialogue, questions: Iterable[Question]) 
         parsers["api-token"] = _parse_proxmox_secret
     for question in questions:
         if question.name not in dialogue.answers:
-            dialogue.ask(question, parsers.get(question.name, _parse_local_file if question.local_file else str))
+            default_parser: Callable[[str], str] = _parse_local_file if question.local_file else str
+            dialogue.ask(question, parsers.get(question.name, default_parser))
 
 
 def _parse_address(dialogue: TargetDialogue, text: str) -> str:
