@@ -89,5 +89,5 @@ TABLES = {
         "Paths of collections": _build_collection_table,
         "Records outside collections": _build_own_store_table,
     },
-    "docs/reference/restore-effects.md": {"Effect of a restore on each kind of data": _build_restore_table},
+    "docs/operations/data-retention.md": {"Effect of a restore on each kind of data": _build_restore_table},
 }

@@ -54,10 +54,10 @@ def _locate_image() -> Path:
     return locate_release_file("acme-manager-with-openbao_*.oci.tar")
 
 
-def _run_manual_section(heading: str, engine: str = "docker", **variables: str) -> str:
+def _run_manual_section(heading: str, engine: str = "docker", *, page: str = _PAGE, **variables: str) -> str:
     """Run the tested commands below a heading of the manual, with the lab's CA instead of Let's Encrypt."""
-    script = "".join(block.text for block in blocks(_PAGE) if (block.heading, block.run) == (heading, "tested"))
-    require(script, f"{_PAGE} has no tested commands below '{heading}'")
+    script = "".join(block.text for block in blocks(page) if (block.heading, block.run) == (heading, "tested"))
+    require(script, f"{page} has no tested commands below '{heading}'")
     mount = f"-v {ca.locate_https_certificate()}:/pebble.pem"
     replacements = {
         "--ca=letsencrypt": f"--ca={ca.DIRECTORY_URL} --ca-bundle=/pebble.pem --issuer={ISSUER}",
@@ -169,8 +169,10 @@ def restore() -> None:
     key_file.chmod(0o600)
     client = _connect_as_owner()
     certificate = client.read_certificate(DOMAIN)
-    _run_manual_section("Back up a container", RECIPIENT=run("age-keygen", "-y", key_file).strip())
-    _run_manual_section("Restore")
+    _run_manual_section(
+        "Back up with Docker", page="docs/operations/backup.md", RECIPIENT=run("age-keygen", "-y", key_file).strip()
+    )
+    _run_manual_section("Restore with Docker", page="docs/operations/restore.md")
     _wait_for_three_storage_voters()
     restored_certificate = client.read_certificate(DOMAIN)
     for field in ("cert", "private_key", "labels"):

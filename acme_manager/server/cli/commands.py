@@ -180,7 +180,7 @@ SERVER = CliCommand(
             summary="Write an encrypted backup of all data in storage.",
             details="If FILE is a directory, a new file is created in it; - is standard output. With embedded storage, "
             "the backup has the content and the keys of a daily backup. With --backup.recipient, which Vault "
-            "requires, the backup does not include config.yml or .env.",
+            "requires, the result is a data-only backup, without config.yml or .env.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
@@ -230,7 +230,7 @@ SERVER = CliCommand(
                 "ring.force-new-cluster",
                 "dry-run",
             ),
-            manual_page="operations/backup.md",
+            manual_page="operations/restore.md",
         ),
         CliCommand(
             name="backup-key",
@@ -238,7 +238,7 @@ SERVER = CliCommand(
             details="The program age and earlier releases need this key to read a backup that the secret opens.",
             examples=("--backup.secret-file=/etc/acme-manager/storage.secret",),
             flags_class="acme_manager.server.cli.data.backup_keys:BackupKeyFlags",
-            manual_page="operations/backup.md",
+            manual_page="operations/restore.md",
         ),
         _STORAGE_COMMAND,
         HELP_COMMAND,

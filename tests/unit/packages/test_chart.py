@@ -183,7 +183,7 @@ def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -
 
 
 def test_values_in_the_manual_give_a_valid_configuration(tmp_path) -> None:
-    pages = ("docs/installation/kubernetes.md", "docs/reference/helm-chart.md")
+    pages = ("docs/installation/kubernetes.md", "docs/operations/backup.md", "docs/reference/helm-chart.md")
     examples = [block.text for page in pages for block in blocks(page) if block.language == "yaml"]
     objects = render("".join(examples).replace("/etc/secrets/cloudflare/token", "secrets/tls-secret"))
     config = load_mounted_config(objects, tmp_path)

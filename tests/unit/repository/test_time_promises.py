@@ -82,7 +82,7 @@ def test_long_lifetimes_are_renewed_in_the_default_range() -> None:
 @pytest.mark.parametrize("days", [30, PRIVATE_LIFETIME_DAYS, 42, 43, 90])
 def test_certificates_outlast_the_server_outage(days: int) -> None:
     assert_manual_says("overview/limitations.md", "must end within a week")
-    assert_manual_says("operations/disaster-recovery.md", "a lifetime of 30 days or more has at least a week left")
+    assert_manual_says("installation/high-availability.md", "a lifetime of 30 days or more has at least a week left")
     assert min(iter_renewal_margins(days)) >= SERVER_OUTAGE + CLIENT_INTERVAL
     until_expiry = RenewalState(ari=AriRenewalWindow(start=START + days * DAY / 2, end=START + days * DAY))
     assert min(iter_renewal_margins(days, until_expiry, acme_account="client")) >= SERVER_OUTAGE + CLIENT_INTERVAL
@@ -90,14 +90,14 @@ def test_certificates_outlast_the_server_outage(days: int) -> None:
 
 def test_private_certificates_keep_their_margin_despite_the_date_of_an_earlier_release() -> None:
     assert_manual_says("certificates/private-ca.md", f"TTL) of {PRIVATE_LIFETIME_DAYS} days")
-    assert_manual_says("operations/disaster-recovery.md", "are renewed 8 to 11 days before expiry")
+    assert_manual_says("installation/high-availability.md", "are renewed 8 to 11 days before expiry")
     late_date = format_go_time(START + (PRIVATE_LIFETIME_DAYS - 2.8) * DAY)
     margins = iter_renewal_margins(PRIVATE_LIFETIME_DAYS, renewal_date=late_date)
     assert all(8 * DAY <= margin <= 11 * DAY for margin in margins)
 
 
 def test_crls_outlast_the_server_outage_and_warn_before_expiry() -> None:
-    assert_manual_says("operations/disaster-recovery.md", "expire after 7 to 14 days")
+    assert_manual_says("installation/high-availability.md", "expire after 7 to 14 days")
     assert CRL_LIFETIME == 14 * DAY
     assert CRL_LIFETIME * publication._REBUILD_AT_LIFETIME_FRACTION_LEFT >= SERVER_OUTAGE + CLIENT_INTERVAL
     assert_manual_says("certificates/revocation.md", "Warnings start four days before the expiry")

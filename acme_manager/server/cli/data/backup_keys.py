@@ -55,7 +55,7 @@ def load_backup_keys(flags: RestoreFlags, embedded: EmbeddedConfig | None) -> Ba
         raise make_flag_error(
             _SECRET_FLAG,
             "is missing: set it to the file with the storage secret, or to - for standard input. If the backup was "
-            "encrypted for your own key, set --backup.identity-file to the file with the private key",
+            "encrypted for your own backup key, set --backup.identity-file to the file with the private key",
         )
     return BackupKeys(secrets=[read_storage_secret("")])
 

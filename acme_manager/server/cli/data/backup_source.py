@@ -100,7 +100,7 @@ def _explain_rejection(error: BackupInvalid, path: Path, keys: BackupKeys) -> st
         return str(error)
     return (
         f"the storage secret does not open {path}: the secret is wrong, or the file is damaged. {_SECRET_ADVICE}. If "
-        "the backup was encrypted for your own key, set --backup.identity-file"
+        "the backup was encrypted for your own backup key, set --backup.identity-file"
     )
 
 

@@ -150,6 +150,6 @@ def _print_schedule(old: BackupConfig, new: BackupConfig, local_folder: Path) ->
         print("These backups are lost with the server's disk. To add a mounted folder, use --folder=/mnt/NAME.")
     if old.daily and new.recipients != old.recipients:
         print(f"Existing backups stay encrypted for {describe_recipients(old.recipients)}.")
-    keys = "the storage secret and your private key" if new.recipients else "the storage secret"
+    keys = "the storage secret and your backup key" if new.recipients else "the storage secret"
     print(f"A restore needs {keys}. Keep a copy away from this server and from the backups.")
     print("To verify the backups, open Settings > Backups in the web UI, or run: acme-manager backup show")
