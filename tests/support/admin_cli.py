@@ -11,9 +11,10 @@ from contextlib import redirect_stderr, redirect_stdout
 from typing import Any, NamedTuple
 from unittest import mock
 
+import click
 import trio
 
-from acme_manager.admin_cli.main import main
+from acme_manager.admin_cli.main import PROGRAM_NAME, main, root
 
 
 class CliResult(NamedTuple):
@@ -31,6 +32,16 @@ async def run_cli(*arguments: str, environ: Mapping[str, str] | None = None, std
     Standard streams and variables belong to the process, so run only one command at a time.
     """
     return await trio.to_thread.run_sync(_run, arguments, environ or {}, stdin)
+
+
+def parse_without_running(arguments: list[str]) -> str:
+    """Return the title of the command that the arguments select. Raises UsageError."""
+    context = click.Context(root, info_name=PROGRAM_NAME)
+    while isinstance(context.command, click.Group):
+        name, command, arguments = context.command.resolve_command(context, arguments)
+        context = click.Context(command, parent=context, info_name=name)
+    context.command.parse_args(context, arguments)
+    return context.command_path
 
 
 def _run(arguments: Sequence[str], environ: Mapping[str, str], stdin: str) -> CliResult:

@@ -6,6 +6,7 @@ import msgspec
 
 from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.text.sentences import split_off_error
 
@@ -22,9 +23,9 @@ class AlertExplanation(msgspec.Struct, frozen=True):
     steps: Steps
 
 
-def get_failing_issuer(alert: Alert) -> str:
-    """Return the issuer that an alert reports as unavailable; empty for other alerts."""
-    return alert.key.removeprefix(ISSUER_ALERT_PREFIX) if alert.key.startswith(ISSUER_ALERT_PREFIX) else ""
+def get_failing_issuer(problem: Problem) -> str:
+    """Return the issuer that a problem reports as unavailable; empty for other problems."""
+    return next((blockage.issuer for blockage in problem.blocks if blockage.explains.causes == ISSUER_ALERT_CAUSES), "")
 
 
 def is_caused_by_issuer(condition: CertificateCondition) -> bool:

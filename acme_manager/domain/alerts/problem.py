@@ -78,6 +78,7 @@ class Blockage(msgspec.Struct, frozen=True, kw_only=True):
     starts_at: datetime | None = None  # if renewals still work
     is_forecast: bool = True  # if not, the blockage only explains failures that have happened
     stops_crls: bool = False
+    limits_validity: bool = False  # no new certificate is valid after `starts_at`
 
     @property
     def stops_all_renewals(self) -> bool:
@@ -106,6 +107,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     escalated_at: datetime | None = None  # a later time causes another notification
 
     blocks: tuple[Blockage, ...] = ()  # certificates get the status "Renewal blocked"; `subject` has no owners
+    obstacle_key: str = ""  # the key in health reasons, if that is not `key`
     affects: Sequence[HealthProblem] = ()  # the unmanaged objects that count as at risk, or as an outage
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
@@ -119,6 +121,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     facts: ProblemFacts | None = None  # the rule's evidence, for `describe` and for linking causes
     describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
 
+    is_summary: bool = False  # stands for the alerts that a list leaves out
     needs_person: bool = True  # if not, receivers are not notified
     awaits_retry: bool = False  # the cause is fixed: no new notification is sent, and no resolution either
     is_urgent: bool = False  # notify without delay

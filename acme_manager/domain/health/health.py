@@ -55,6 +55,7 @@ class HealthReason(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     - `is_outage`: clients get errors now, although the start is unknown.
     - `host`: the host or endpoint whose clients are affected first; empty if all clients are affected.
     - `alert_key`: the alert that reports the cause; empty for a certificate's own condition.
+    - `is_from_agent`: `host` has an agent, and `alert_key` is the alert about that host.
     - `label`: a more exact label than that of the code, if there is one.
     - `is_critical`: the problem is critical, however distant the outage is.
     """
@@ -65,6 +66,7 @@ class HealthReason(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     is_outage: bool = False
     host: str = ""
     alert_key: str = ""
+    is_from_agent: bool = False
     label: str = ""
     is_critical: bool = False
 

@@ -136,6 +136,7 @@ def list_certificate_reasons(
                 is_outage=host_outage.is_outage or reason.is_outage,
                 host=host_outage.host,
                 alert_key=host_outage.alert_key,
+                is_from_agent=host_outage.is_from_agent,
             )
             host_outage = None
         reasons.append(reason)

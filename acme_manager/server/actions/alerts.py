@@ -342,7 +342,7 @@ async def find_issuer_to_leave(viewer: Viewer, alert: ActiveAlert) -> str:
     """Return the failing issuer, if the viewer can fix an alert by moving certificates to another issuer."""
     group = get_certificate_group(alert.roots)
     if group is None:
-        issuer = get_failing_issuer(alert.summary)
+        issuer = "" if alert.foreign_cause else get_failing_issuer(alert.roots[0])
     elif group.certificate_cases and FixStep.CHANGE_ISSUER in alert.roots[0].fix.steps:
         issuer = group.issuer
     else:

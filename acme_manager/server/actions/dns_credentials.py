@@ -213,7 +213,10 @@ async def delete_dns_credentials_with_audit(name: str, *, force: bool = False) -
 def _find_credentials(name: str) -> DnsCredentials:
     credentials = current_services().settings.config.dns_credentials.get(name)
     if credentials is None:
-        raise NotFound(f"the server has no DNS credentials '{name}': check the name on the DNS providers page")
+        raise NotFound(
+            f"the server has no DNS credentials '{name}': check the name on the DNS providers page "
+            "(`acme-manager dns show`)"
+        )
     return credentials
 
 

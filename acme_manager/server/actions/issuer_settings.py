@@ -247,7 +247,9 @@ async def delete_issuer_with_audit(name: str, *, force: bool = False) -> None:
 def _find_issuer(name: str) -> IssuerConfig:
     issuer = current_services().settings.issuers.get(name)
     if issuer is None:
-        raise NotFound(f"the server has no issuer '{name}': check the name on the Issuers page")
+        raise NotFound(
+            f"the server has no issuer '{name}': check the name on the Issuers page (`acme-manager issuer list`)"
+        )
     return issuer
 
 

@@ -101,7 +101,9 @@ async def find_receiver(name: str) -> NotificationReceiver:
     for receiver in await current_services().notifier.load_definitions():
         if receiver.name == name:
             return receiver
-    raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
+    raise NotFound(
+        f"there is no receiver '{name}': check the name on the Notifications page (`acme-manager receiver list`)"
+    )
 
 
 async def send_test_with_audit(name: str) -> NotificationAttempt:
@@ -144,7 +146,10 @@ async def set_receiver_paused_with_audit(name: str, *, paused: bool) -> StoredRe
 
     def build_receiver(current: StoredReceiver | None) -> StoredReceiver:
         if current is None:
-            raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
+            raise NotFound(
+                f"there is no receiver '{name}': check the name on the Notifications page "
+                "(`acme-manager receiver list`)"
+            )
         return attrs.evolve(current, paused=paused)
 
     receiver = await current_services().receivers.save_receiver(name, build_receiver)

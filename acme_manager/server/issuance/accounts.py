@@ -485,8 +485,14 @@ def _advise_on_new_account(config: IssuerConfig) -> str:
             "'account deactivated' in the server log, then remove the setting"
         )
     if config.eab:
-        return "to register a new account, enter EAB credentials with a new key ID on the Issuers page"
-    return "to register a new account, add a second issuer on the Issuers page, and move the certificates there"
+        return (
+            "to register a new account, enter EAB credentials with a new key ID on the Issuers page "
+            "(`acme-manager issuer update ISSUER --eab-kid KEY_ID --eab-hmac-file FILE`)"
+        )
+    return (
+        "to register a new account, add a second issuer on the Issuers page "
+        "(`acme-manager issuer create NAME --ca CA`), and move the certificates there"
+    )
 
 
 def _describe_where_to_edit(config: IssuerConfig) -> str:
@@ -499,7 +505,10 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
     detail = problem.detail.lower() if problem else ""
     if code == _EAB_REQUIRED and not config.eab:
         if config.is_stored:
-            return "get EAB credentials from the CA, and edit the issuer on the Issuers page"
+            return (
+                "get EAB credentials from the CA, and edit the issuer on the Issuers page "
+                "(`acme-manager issuer update ISSUER --eab-kid KEY_ID --eab-hmac-file FILE`)"
+            )
         return f"get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' {IN_CONFIG_FILE_HINT}"
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
         # Without a contact, ZeroSSL reports an EAB error.

@@ -374,10 +374,13 @@ class Ring(Cluster):
         if member is not None and member.status in {MemberStatus.ALIVE, MemberStatus.SUSPECT}:
             raise Conflict(
                 f"the node '{name}' is alive, or was moments ago, and can't be removed; stop it first, and wait until "
-                "it is shown as down on the Cluster page"
+                "it is shown as down on the Cluster page "
+                "(`acme-manager cluster show`)"
             )
         if member is None and name not in self.voters:
-            raise NotFound(f"the cluster has no node '{name}'; the Cluster page lists the node names")
+            raise NotFound(
+                f"the cluster has no node '{name}'; the Cluster page lists the node names (`acme-manager cluster show`)"
+            )
         _log.warning(
             "node removed from the cluster by an administrator. No action is needed if the removal was intended",
             member=name,

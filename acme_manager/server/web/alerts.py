@@ -53,8 +53,7 @@ from acme_manager.server.web.certificates.form_helpers import build_retry_reques
 
 MAX_LISTED_GROUPS = 8
 _MAX_ROWS_PER_ALERT_KIND = 10
-_SUMMARY_KEY_SUFFIX = " summary"
-_ALERT_KIND_NAMES = {"question": "pending approval requests", "answer": "decided approval requests"}
+_ALERT_KIND_NAMES = {"approval pending": "pending approval requests", "approval decided": "decided approval requests"}
 _PAGE_LINK_TEXTS = {
     "dns": "View DNS providers",
     "findings": "View certificates",
@@ -127,7 +126,7 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
             actions.insert(0, _build_move_action(group, issuer))
         if viewer.admin and is_follow_up(alert):
             actions.append(AlertAction("Dismiss", "alert-dismiss", {"id": alert_id}))
-        if can_silence_alert(viewer, alert) and not alert.roots[0].key.endswith(_SUMMARY_KEY_SUFFIX):
+        if can_silence_alert(viewer, alert) and not alert.roots[0].is_summary:
             actions.append(AlertAction("Silence…", build_page_url("alert-silence", id=alert_id)))
     return AlertRow(
         key=group.first.id.key if group else summary.key,
@@ -158,7 +157,7 @@ async def _summarize_frequent_alerts(alerts: Iterable[ActiveAlert], forecast: Ou
     """Return the most urgent alerts of each kind, and a summary of the others, so that no kind hides another kind."""
     ranked_by_kind = defaultdict[str, list[tuple[tuple[bool, float, int], ActiveAlert]]](list)
     async for alert in CooperativeIterator(alerts):
-        kind = alert.summary.key.partition(" ")[0]
+        kind = alert.roots[0].code
         ranked_by_kind[kind].append((rank_alert_urgency(alert, forecast), alert))
     listed = []
     for kind, ranked in ranked_by_kind.items():
@@ -175,7 +174,8 @@ def _build_summary_alert(kind: str, alerts: Sequence[ActiveAlert]) -> ActiveAler
     has_common_page = len({alert.summary.page for alert in alerts}) == 1
     description = _ALERT_KIND_NAMES.get(kind, f"alerts such as: {most_urgent.title}")
     remainder = Problem(
-        key=kind + _SUMMARY_KEY_SUFFIX,
+        key=f"{kind} summary",
+        is_summary=True,
         code="",
         severity=worst_severity({alert.severity for alert in alerts}),
         title=f"{len(alerts):,} more {description}",

@@ -16,7 +16,7 @@ from acme_manager.admin_cli.command import GlobalOption, get_summary
 from acme_manager.admin_cli.commands.local.shell import render_completion_script
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.generators.admin_cli_reference import describe_command, walk_commands
-from tests.support.admin_cli import run_cli
+from tests.support.admin_cli import parse_without_running, run_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 COMMANDS = [describe_command(context) for context in walk_commands()]
@@ -32,16 +32,6 @@ def list_invocations(script: str) -> list[list[str]]:
             end = next((index for index, word in enumerate(arguments) if word[0] in "|>&"), len(arguments))
             invocations.append(arguments[:end])
     return invocations
-
-
-def parse_without_running(arguments: list[str]) -> str:
-    """Return the title of the command that the arguments select. Raises UsageError."""
-    context = click.Context(root, info_name=PROGRAM_NAME)
-    while isinstance(context.command, click.Group):
-        name, command, arguments = context.command.resolve_command(context, arguments)
-        context = click.Context(command, parent=context, info_name=name)
-    context.command.parse_args(context, arguments)
-    return context.command_path
 
 
 def test_every_help_has_an_example_of_its_command_and_all_examples_parse():

@@ -83,7 +83,8 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
             "not reported since the server was upgraded. Find out which token the agent on that host is configured "
-            "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
+            "with, and revoke that token on the Tokens page "
+            "(`acme-manager token revoke TOKEN`). Then revoke the host's certificates"
         )
     await current_services().migrations.store.decline_without_token(plan.report.owner, plan.report.report.host)
     await revoke_tokens_with_audit([used.token for used in plan.tokens])

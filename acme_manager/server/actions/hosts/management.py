@@ -116,7 +116,10 @@ def request_redeployment(viewer: Viewer, owner: str, name: str) -> None:
         viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
     reports = list(current_services().hosts.reports.reports_of_host(owner, name))
     if not (reports and can_change_hosts(viewer, owner)):
-        raise NotFound(f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page")
+        raise NotFound(
+            f"there is no destination '{name}' that you may redeploy to: check its name on the Hosts page "
+            "(`acme-manager host list`)"
+        )
     destinations = [report for report in reports if report.report.redelivers]
     if not destinations:
         raise NotFound(
@@ -145,6 +148,7 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
         raise NotFound(
             f"{subject} is unknown, or was not enrolled with the install command, so it has no token of its own to "
             "revoke. Remove a host that was set up manually without revoking tokens. If no other host uses its "
-            "token, revoke that token on the Tokens page"
+            "token, revoke that token on the Tokens page "
+            "(`acme-manager token revoke TOKEN`)"
         )
     return tokens

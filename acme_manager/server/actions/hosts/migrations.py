@@ -132,7 +132,11 @@ async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Seq
     choices = replace(choices, issuers=allowed)
     available = [issuer.name for issuer in allowed]
     if not available:
-        raise InvalidRequest("there is no issuer that you may use: add an issuer on the Issuers page", "issuer")
+        raise InvalidRequest(
+            "there is no issuer that you may use: add an issuer on the Issuers page "
+            "(`acme-manager issuer create NAME --ca CA`)",
+            "issuer",
+        )
     issuer = requested or await choose_migration_issuer(viewer, choices, names)
     if issuer not in available:
         raise InvalidRequest(f"choose the 'issuer' of the host's certificates: {', '.join(available)}", "issuer")

@@ -43,7 +43,9 @@ from acme_manager.server.services.access.teams.store import TEAMS, describe_unre
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
-_TEAM_ADVICE = "change the team's limits on the Teams page (needs administrator rights)"
+_TEAM_ADVICE = (
+    "change the team's limits on the Teams page or with `acme-manager team update TEAM` (needs administrator rights)"
+)
 
 
 class ApprovalCheck(Protocol):

@@ -93,6 +93,11 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
         return self.program == MANUAL_DOWNLOAD_PROGRAM
 
     @property
+    def token_id(self) -> str:
+        """The ID of the caller's token. Matches no token if the caller has used other credentials."""
+        return self.by.removeprefix("token ")
+
+    @property
     def is_token_use(self) -> bool:
         """Whether the record is about a token instead of a certificate. Such a record names no caller."""
         return not self.by

@@ -41,6 +41,16 @@ _RENEWAL_CODES = frozenset(
     }
 )
 
+_SEPARATELY_NOTIFIED_KINDS = frozenset(
+    {
+        HostProblemKind.DELETED,
+        HostProblemKind.DUPLICATED,
+        HostProblemKind.CLONED,
+        HostProblemKind.MANUAL_STEPS,
+        HostProblemKind.CRL,
+    }
+)
+
 
 def list_certificate_problem_keys(case: CertificateCase) -> Sequence[str]:
     """Return the key of a certificate's problem, followed by the keys of the lesser problems that it supersedes.
@@ -114,7 +124,7 @@ def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
     """Return the notification key of a host's problem, given the key of the alert about this host alone."""
     if facts.kind is HostProblemKind.MISSING_CHAIN:  # earlier releases sent this problem as a manual step
         return f"{facts.host.alert_key} undone"
-    return alert_key if alert_key.startswith(facts.host.alert_key) else facts.host.alert_key
+    return alert_key if facts.kind in _SEPARATELY_NOTIFIED_KINDS else facts.host.alert_key
 
 
 def list_notification_parts(problem: Problem) -> Sequence[str]:

@@ -206,7 +206,7 @@ def _iter_warning_blockages(issuer: str, finding: IssuerHealth) -> Iterator[Bloc
     if finding.chain_defect:
         yield whole_issuer(explains=_CA_CERTIFICATE_FAILURES)
     elif finding.own_end is not None:
-        yield whole_issuer(explains=_CA_CERTIFICATE_FAILURES, starts_at=finding.own_end)
+        yield whole_issuer(explains=_CA_CERTIFICATE_FAILURES, starts_at=finding.own_end, limits_validity=True)
     for profile in finding.withdrawn:  # an order checks its profile before the CA can reject anything else
         yield Blockage(issuer=issuer, profile=profile, explains=Symptoms(runbook_keys=("rejected",)))
 

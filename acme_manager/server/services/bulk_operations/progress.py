@@ -45,7 +45,8 @@ The certificate itself was replaced.
 _DEPLOYMENT_GRACE_MILLISECONDS = 86_400_000
 _NOT_REVOKED_MESSAGE = (
     "an earlier version of the certificate was not revoked, because its ACME client has not confirmed the replacement:"
-    " if that version is no longer in use, revoke the earlier versions on the certificate's page"
+    " if that version is no longer in use, revoke the earlier versions on the certificate's page "
+    "(`acme-manager certificate revoke CERTIFICATE --earlier-versions`)"
 )
 
 
@@ -349,7 +350,10 @@ class BulkProgressTracker:
             except NameNotAllowed:
                 refused.append(owner)
         if refused:
-            remedy = "exclude their certificates, or add the issuer to their allowed issuers on the Teams page"
+            remedy = (
+                "exclude their certificates, or add the issuer to their allowed issuers on the Teams page "
+                "(`acme-manager team update TEAM`)"
+            )
             raise InvalidRequest(
                 f"invalid 'to' parameter: {format_truncated_name_list(sorted(refused))} may not use '{to}': {remedy}",
                 "to",

@@ -173,7 +173,8 @@ class PastedKeyRemover:
             versions=sorted(versions),
             remedy=(
                 "other users may have read the pasted private key: replace it wherever it is used. If it is this "
-                "certificate's own key, follow the steps on the certificate's page in the web UI"
+                "certificate's own key, follow the steps on the certificate's page in the web UI "
+                "(`acme-manager certificate replace-key CERTIFICATE`)"
             ),
         )
         self.audit.record_system_action(

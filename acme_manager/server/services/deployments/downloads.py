@@ -98,7 +98,7 @@ class DownloadedCopies:
 
     def _is_from_host(self, fetch: CertificateFetch, certificate: Certificate) -> bool:
         """Return True if host reports describe a caller, or if the caller is an agent that was retired."""
-        token_id = fetch.by.removeprefix("token ")
+        token_id = fetch.token_id
         has_reported = self._reports.count_hosts_using_token(token_id) > 0
         if fetch.is_from_agent:
             return has_reported or self._state.tokens.get(token_id) is None

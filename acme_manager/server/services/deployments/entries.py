@@ -89,7 +89,7 @@ def build_caller_deployment(fetch: CertificateFetch, certificate: Certificate) -
         last_seen=fetch.when,
         versions=versions,
         actor=fetch.by,
-        token_ids=[fetch.by.removeprefix("token ")],
+        token_ids=[fetch.token_id],
         key_copy=fetch.key_copy,
     )
 

@@ -82,7 +82,9 @@ def parse_endpoint(params: EndpointParams) -> MonitoredEndpoint:
         try:
             validate_host_name(params.agent)
         except InvalidRequest:
-            raise InvalidRequest("'agent' must be the name of a host, as on the Hosts page", "agent") from None
+            raise InvalidRequest(
+                "'agent' must be the name of a host, as on the Hosts page (`acme-manager host list`)", "agent"
+            ) from None
     if params.certificate and not params.certificate.startswith(f"{params.owner}/"):
         raise InvalidRequest(
             f"'certificate' must be the ID of a certificate of the same owner, such as {params.owner}/NAME",

@@ -111,7 +111,10 @@ class ReceiverStore:
             receiver = await self._read_for_update(name)
             if receiver is None:
                 self._reject_configured_name(name)
-                raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
+                raise NotFound(
+                    f"there is no receiver '{name}': check the name on the Notifications page "
+                    "(`acme-manager receiver list`)"
+                )
             await self._collection.delete(name)
         return receiver
 

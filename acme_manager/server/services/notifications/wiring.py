@@ -12,7 +12,7 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.activity.notification_attempts import NOTIFICATION_ATTEMPTS
 from acme_manager.server.services.alerts.wiring import AlertServices
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX, parse_host_alert_key
+from acme_manager.server.services.hosts.status.evaluator import parse_host_alert_key
 from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.server.services.notifications.heartbeat import Heartbeat
 from acme_manager.server.services.notifications.notifier import Notifier
@@ -47,13 +47,12 @@ def build_notifier_and_dispatcher(
     )
 
     def record_alert_in_audit_log(message: Notification) -> None:
-        owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
-        is_single_host = all(key.startswith(f"{owner}/") for owner in owners for key in message.about)
+        host_keys = [parse_host_alert_key(key) or "" for key in message.about]
+        owners = {host_key.partition("/")[0] for host_key in host_keys}
         # Name the host, so its owner sees the entry, too.
         host = None
-        host_key = parse_host_alert_key(message.about[0])
-        if is_single_host and host_key:
-            owner, _, name = host_key.partition("/")
+        if all(host_keys) and len(owners) == 1:
+            owner, _, name = host_keys[0].partition("/")
             host = build_owned_subject(ObjectKind.HOST, owner, name)
         if message.over:
             audit.record_system_action("problem.end", host, detail=message.title)

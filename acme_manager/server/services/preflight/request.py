@@ -182,7 +182,10 @@ def collect_validation_failures(
             for field_error in error.validation_errors
         ]
     except ApprovalRequired as error:
-        remedy = "submit the request to ask for approval, unless the Approvals page already lists it"
+        remedy = (
+            "submit the request to ask for approval, unless the Approvals page already lists it "
+            "(`acme-manager approval list`)"
+        )
         detail = str(error).removesuffix(REQUEST_APPROVAL_HINT)
         return [PreflightResult(check="approval", ok=False, detail=detail, remedy=remedy)]
     except (InputRejected, AccessDenied) as error:

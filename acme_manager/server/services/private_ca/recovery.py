@@ -92,7 +92,8 @@ class RevocationRecovery:
             raise Unavailable(
                 "the CRL is temporarily unavailable because some revoked certificates are missing from it, for "
                 "example after a storage restore. The leader adds them back automatically: try again shortly. "
-                "If the error persists, see the alerts on the Overview page",
+                "If the error persists, see the alerts on the Overview page "
+                "(`acme-manager status`)",
                 _RETRY_SECONDS,
             )
         return published

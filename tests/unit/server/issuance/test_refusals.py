@@ -92,7 +92,7 @@ async def test_other_caa_errors_keep_the_authorization(autojump_clock, detail):
 @pytest.mark.parametrize(
     ("settings", "detail", "ending"),
     [
-        ({}, "Account is deactivated", "add a second issuer on the Issuers page, and move the certificates there"),
+        ({}, "Account is deactivated", "add a second issuer on the Issuers page"),
         ({"eab": True, "kid": "a", "hmac": "A" * 44}, "Account is deactivated", "a new key ID on the Issuers page"),
         ({}, "Your address is blocked", "Your address is blocked"),
     ],

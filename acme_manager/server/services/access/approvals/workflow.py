@@ -325,7 +325,7 @@ class Approvals:
                     f"the approval request of '{owner}' for {name} was denied by "
                     f"{format_truncated_name_list(request.list_deciders(ApprovalStatus.DENIED))}{reason}. Ask "
                     f"{self._describe_teams(teams)} to reconsider: a denied request can still be approved on the "
-                    "Approvals page",
+                    "Approvals page (`acme-manager approval approve ID`)",
                     name,
                 )
 
@@ -339,7 +339,8 @@ class Approvals:
             raise NameNotAllowed(
                 f"no approval request was sent for {format_truncated_name_list(new_names)}: '{owner}' may have at most "
                 f"{MAX_OPEN_REQUESTS_PER_OWNER} pending or denied requests, and has {open_requests}. Withdraw "
-                "pending requests on the Approvals page, ask the approvers to reconsider denied requests, or ask "
+                "pending requests on the Approvals page "
+                "(`acme-manager approval withdraw ID`), ask the approvers to reconsider denied requests, or ask "
                 "for fewer names",
                 new_names[0],
             )
@@ -430,5 +431,6 @@ def _check_status_allows_action(request: ApprovalRequest, action: str, allowed_s
         status = request.status.replace("_", " ")
         raise Conflict(
             f"the approval request of '{request.owner}' for {request.name} can't be {action}: its status is {status}. "
-            "See the Approvals page for the available actions"
+            "See the Approvals page for the available actions "
+            "(`acme-manager approval list`)"
         )

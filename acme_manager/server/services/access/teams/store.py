@@ -93,7 +93,7 @@ class TeamStore:
         self._teams.require_loaded()
         team = self.deps.state.teams.get(owner)
         if team is None:
-            raise NotFound(f"there is no team '{owner}': check the name on the Teams page")
+            raise NotFound(f"there is no team '{owner}': check the name on the Teams page (`acme-manager team list`)")
         return team
 
     def get_login_rights(self, person: OidcIdentity, config: OidcConfig) -> LoginPermissions:

@@ -198,7 +198,8 @@ def is_same_token(published: Token | None, stored: Token | None) -> bool:
 def _build_outcome_unknown_error(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:
     if old is None:
         outcome = (
-            "was created. Its secret was never shown: if the token is listed on the Tokens page, revoke it, then "
+            "was created. Its secret was never shown: if the token is listed on the Tokens page "
+            "(`acme-manager token list`), revoke it, then "
             "create a new token"
         )
     else:

@@ -25,7 +25,6 @@ from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.alerts.grouping import CertificateCase
 from acme_manager.server.services.alerts.problem_list import ProblemList
-from acme_manager.server.services.alerts.rules.rate_limit_alerts import FORECAST_ALERT_PREFIX
 from acme_manager.server.services.catalogue.row import CatalogueRow
 
 
@@ -46,7 +45,7 @@ async def add_blocked_renewals(
             if problem.needs_person and problem.caused_by:
                 notified_owners[found.get_root(problem).key].add(problem.subject.owner)
         elif not problem.subject.owners and not can_see(ANY_OWNER, found.get_root(problem).subject):
-            blockers[problem.key.removeprefix(FORECAST_ALERT_PREFIX)] = problem
+            blockers[problem.obstacle_key or problem.key] = problem
     certificates = defaultdict[tuple[str, str], list[Certificate]](list)  # by owner and blocker
     outage_times = dict[tuple[str, str], datetime]()
     has_blocked_rows = any(key in forecast.obstacles for key in blockers)

@@ -26,7 +26,6 @@ from acme_manager.server.services.alerts.health.crl_expiry import explain_crl_ou
 from acme_manager.server.services.alerts.health.health_report import HealthReport
 from acme_manager.server.services.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.alerts.node_state import ProblemSources
-from acme_manager.server.services.hosts.status.evaluator import HOST_ALERT_PREFIX
 from acme_manager.server.services.hosts.status.refusal import find_refusal
 
 
@@ -115,13 +114,12 @@ class _EarliestOutageCollector:
             key = reason.alert_key, "" if reason.alert_key else certificate, at <= self._unix_now
             earliest = self.earliest.get(key)
             if at < (self._unix_now + FORECAST_HORIZON_SECONDS if earliest is None else earliest.at):
-                is_host_outage = reason.alert_key.startswith(HOST_ALERT_PREFIX)
                 self.earliest[key] = PredictedOutage(
                     at=at,
                     certificate=certificate,
                     obstacle=reason.alert_key,
-                    host=reason.host if is_host_outage else "",
-                    host_owner=owner if is_host_outage else "",
+                    host=reason.host if reason.is_from_agent else "",
+                    host_owner=owner if reason.is_from_agent else "",
                     reason=reason,
                     unmanaged=unmanaged,
                 )

@@ -22,12 +22,9 @@ from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.alerts.health.rate_limit_forecast import predict_rate_limit_outages
 from acme_manager.server.services.alerts.health.renewal_blockers import (
-    EXPIRING_DEPENDENCIES,
-    EXPIRY_ALERT_PREFIX,
     RATE_LIMIT_ALERT_PREFIX,
     TOKEN_ALERT_PREFIX,
     RenewalBlockers,
-    is_ca_expiry,
 )
 from acme_manager.server.services.alerts.rules.rate_limit_alerts import build_insufficient_limits_problem
 from acme_manager.server.services.alerts.system import SystemAlertContext, build_dependency_problem
@@ -59,6 +56,7 @@ class RenewalObstacleTracker:
     _rate_limit_outages: Mapping[str, float] = attrs.field(factory=dict, init=False)  # by certificate key
     _rate_limits_version: object = attrs.field(default=None, init=False)
     _reasons: dict[str, HealthReason] = attrs.field(factory=dict, init=False)  # without a time, by alert key
+    _token_ids: dict[str, str] = attrs.field(factory=dict, init=False)  # of obstacles, by alert key
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` for each certificate that a client may have downloaded with an expiring token."""
@@ -84,6 +82,9 @@ class RenewalObstacleTracker:
             return changed_keys
         self._blockers_version = version
         self._reasons.clear()
+        self._token_ids = {
+            key: token_id for key, token_id in self._token_ids.items() if self.state.tokens.get(token_id)
+        }
         if blockers.has_shared_blockers or (previous is not None and previous.has_shared_blockers):
             return rows.keys()
         owners = {*blockers.owners_with_expiring_tokens, *(previous.owners_with_expiring_tokens if previous else ())}
@@ -108,15 +109,15 @@ class RenewalObstacleTracker:
 
     def list_health_reasons(self, row: CatalogueRow, now: datetime) -> Iterator[HealthReason]:
         """Yield the obstacles that will let a certificate expire, as of the last refresh."""
-        deadlines = {} if self._blockers is None else self._blockers.find_deadlines(row)
+        deadlines = self._find_deadlines(row)
         cycle = row.renewal_cycle if deadlines else None
         if cycle is not None:
             obstacles = [
                 RenewalObstacle(
                     until,
                     self._get_reason(key),
-                    limits_validity=is_ca_expiry(key, until),
-                    stops_only_downloads=key.startswith(TOKEN_ALERT_PREFIX),
+                    limits_validity=self._limits_validity(key, until),
+                    stops_only_downloads=key in self._token_ids,
                 )
                 for key, until in deadlines.items()
             ]
@@ -127,6 +128,20 @@ class RenewalObstacleTracker:
             if key not in deadlines:
                 yield replace(self._get_reason(key), outage_at=datetime.fromtimestamp(outage_time, UTC))
 
+    def _find_deadlines(self, row: CatalogueRow) -> Mapping[str, float]:
+        if self._blockers is None:
+            return {}
+        deadlines = dict(self._blockers.find_deadlines(row))
+        for token_id, expiry in self._blockers.find_expiring_tokens(row.certificate).items():
+            key = TOKEN_ALERT_PREFIX + token_id
+            self._token_ids[key] = token_id
+            deadlines[key] = expiry
+        return deadlines
+
+    def _limits_validity(self, key: str, until: float) -> bool:
+        blockages = self._problems[key].blocks if key in self._problems else ()
+        return any(blockage.limits_validity and blockage.works_until == until for blockage in blockages)
+
     def is_active(self, key: str) -> bool:
         """Return True if a rule reports the obstacle as a problem that blocks renewals."""
         return key in self._problems
@@ -136,9 +151,7 @@ class RenewalObstacleTracker:
         problem = self._find_problem(key, reader)
         if problem is not None and can_see(reader, problem.subject):
             return replace(describe_from_runbook([problem], reader), key=key)
-        return describe_from_runbook(
-            [_TOKEN_PROBLEM if key.startswith(TOKEN_ALERT_PREFIX) else _HIDDEN_PROBLEM], reader
-        )
+        return describe_from_runbook([_TOKEN_PROBLEM if key in self._token_ids else _HIDDEN_PROBLEM], reader)
 
     def adapt_health(self, health: Health, reader: Reader) -> Health:
         """Return health that names the obstacles which a reader may see, and has no key of any other obstacle."""
@@ -171,11 +184,12 @@ class RenewalObstacleTracker:
         """Return the active or predicted problem behind an obstacle; None if the obstacle has just ended."""
         if key in self._problems:
             return self._problems[key]
-        if key.startswith(RATE_LIMIT_ALERT_PREFIX):
-            return build_insufficient_limits_problem(key.removeprefix(RATE_LIMIT_ALERT_PREFIX))
-        if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
+        for issuer in self.context.settings.issuers:
+            if key == RATE_LIMIT_ALERT_PREFIX + issuer:
+                return build_insufficient_limits_problem(issuer)
+        if key in self.context.dependencies.expiry_times:
             return replace(build_dependency_problem(key), severity=Severity.GOOD)
-        token = self.state.tokens.get(key.removeprefix(TOKEN_ALERT_PREFIX))
+        token = self.state.tokens.get(self._token_ids.get(key, ""))
         if token is None:
             return None
         subject = Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username))

@@ -17,7 +17,6 @@ from acme_manager.domain.limits.ca_rate_limits import RenewalExemption
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.alerts.health.blockages import BlockageIndex
 from acme_manager.server.services.alerts.system import (
-    ACCOUNT_ALERT_PREFIX,
     SystemAlertContext,
 )
 from acme_manager.server.services.catalogue.row import CatalogueRow
@@ -94,7 +93,7 @@ class RenewalBlockers:
         return bool(self.pauses) or any(until < self._horizon for until in deadlines)
 
     def find_deadlines(self, row: CatalogueRow) -> BlockerDeadlines:
-        """Return the blockers of a certificate. A missing issuer is not a blocker, but a condition."""
+        """Return the blockers of a renewal. A missing issuer is not a blocker, but a condition."""
         certificate = row.certificate
         issuer = certificate.next_issuer
         blockers = self._of_issuers.get(issuer)
@@ -102,21 +101,22 @@ class RenewalBlockers:
             return {}
         for key, blockage in self._blockages.iter_matches(certificate, issuer):
             blockers = {**blockers, key: min(blockage.works_until, blockers.get(key, NEVER))}
-        if certificate.owner in self.owners_with_expiring_tokens:
-            blockers = {**blockers, **self._expiring_tokens_used_for(certificate)}
         if self.pauses.get(issuer, 0.0) >= row.expires:
             blockers = {**blockers, f"{RATE_LIMIT_ALERT_PREFIX}{issuer}": ALREADY_BROKEN}
         return blockers
 
-    def _expiring_tokens_used_for(self, certificate: Certificate) -> BlockerDeadlines:
-        """Return the tokens with which programs last downloaded a certificate, if they finally expire soon."""
+    def find_expiring_tokens(self, certificate: Certificate) -> Mapping[str, float]:
+        """Return the final expiry, if it is soon, of the tokens with which programs last downloaded a certificate."""
+        if certificate.owner not in self.owners_with_expiring_tokens or certificate.next_issuer not in self._of_issuers:
+            return {}
         fetches = reversed(self.fetches.latest_fetches(certificate.id))
-        latest = {(fetch.address, fetch.program_name): fetch.by for fetch in fetches if not fetch.is_manual}
+        latest = {(fetch.address, fetch.program_name): fetch.token_id for fetch in fetches if not fetch.is_manual}
         expiries = {
-            by: self._tokens.get_final_expiry(certificate.owner, by.removeprefix(TOKEN_ALERT_PREFIX))
-            for by in latest.values()
+            token_id: self._tokens.get_final_expiry(certificate.owner, token_id) for token_id in latest.values()
         }
-        return {by: expiry for by, expiry in expiries.items() if expiry is not None and expiry < self._horizon}
+        return {
+            token_id: expiry for token_id, expiry in expiries.items() if expiry is not None and expiry < self._horizon
+        }
 
 
 def _list_expiry_times(context: SystemAlertContext, issuers: Iterable[str]) -> dict[str, dict[str, float]]:
@@ -125,11 +125,6 @@ def _list_expiry_times(context: SystemAlertContext, issuers: Iterable[str]) -> d
     dependencies = {name: [f"{EXPIRY_ALERT_PREFIX}issuer.{name}.ca_bundle"] for name in issuers}
     dependencies[""] = list(EXPIRING_DEPENDENCIES)
     return {name: {key: times[key] for key in keys if key in times} for name, keys in dependencies.items()}
-
-
-def is_ca_expiry(alert_key: str, works_until: float) -> bool:
-    """Return True if a deadline is the expiry of a CA certificate, the only warning of an issuer that has a date."""
-    return alert_key.startswith(ACCOUNT_ALERT_PREFIX) and works_until != ALREADY_BROKEN
 
 
 def has_healthy_fallback_ca(context: SystemAlertContext, issuer: str) -> bool:

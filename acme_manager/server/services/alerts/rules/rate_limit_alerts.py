@@ -14,8 +14,6 @@ from acme_manager.server.services.alerts.node_state import NodeState
 from acme_manager.server.services.alerts.system import SystemAlertContext, build_issuer_subject
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 
-FORECAST_ALERT_PREFIX = "forecast "
-
 
 def find_exhausted_rate_limits(context: SystemAlertContext) -> Iterable[Problem]:
     """Return the issuers whose exhausted rate limits block all orders, or all orders for a domain."""
@@ -52,8 +50,14 @@ async def find_insufficient_rate_limits(state: NodeState) -> Iterable[Problem]:
 
 def build_insufficient_limits_problem(issuer: str, outage_at: datetime | None = None) -> Problem:
     """Return the problem of an issuer whose rate limits will let certificates expire."""
-    key = FORECAST_ALERT_PREFIX + RATE_LIMIT_ALERT_PREFIX + issuer
-    return Problem(key=key, code="insufficient limits", names=(issuer,), outage_at=outage_at, fix=Fix("issuers"))
+    return Problem(
+        key="forecast " + RATE_LIMIT_ALERT_PREFIX + issuer,
+        obstacle_key=RATE_LIMIT_ALERT_PREFIX + issuer,
+        code="insufficient limits",
+        names=(issuer,),
+        outage_at=outage_at,
+        fix=Fix("issuers"),
+    )
 
 
 def _describe_exhausted_limits(budget: IssuerBudget) -> Iterator[tuple[str, datetime | None]]:

@@ -96,7 +96,8 @@ class HostAccessInspector:
         host_reports = self.reports.reports_of_host(owner, host)
         if not host_reports:
             raise NotFound(
-                f"'{owner}' has no host '{host}' that has sent a report: check the name on the Hosts page. For a host "
+                f"'{owner}' has no host '{host}' that has sent a report: check the name on the Hosts page "
+                "(`acme-manager host list`). For a host "
                 "that has never reported, revoke its token, and replace the keys of its certificates"
             )
         report = host_reports[0]

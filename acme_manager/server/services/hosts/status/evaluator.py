@@ -599,18 +599,18 @@ def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | No
 
 def build_host_alert_key(owner: str, name: str) -> str:
     """Return the key of a host's alert."""
-    return f"{HOST_ALERT_PREFIX}{owner}/{name}"
+    return f"{_HOST_ALERT_PREFIX}{owner}/{name}"
 
 
 def parse_host_alert_key(alert_key: str) -> str | None:
     """Return the key of the host that an alert is about; None if the alert is not about a single host."""
-    if not alert_key.startswith(HOST_ALERT_PREFIX):
+    if not alert_key.startswith(_HOST_ALERT_PREFIX):
         return None
-    owner, _, rest = alert_key.removeprefix(HOST_ALERT_PREFIX).partition("/")
+    owner, _, rest = alert_key.removeprefix(_HOST_ALERT_PREFIX).partition("/")
     return f"{owner}/{rest.partition(' ')[0]}"
 
 
-HOST_ALERT_PREFIX = "host "
+_HOST_ALERT_PREFIX = "host "
 _EXPIRED_UNMANAGED_ADVICE = (
     "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
     "discovery if no client depends on it."

@@ -65,4 +65,5 @@ def _build_reason(outage: HostOutage, code: ReasonCode, message: str, runbook_ke
         is_outage=not has_known_start and outage.phase is not OutagePhase.UNKNOWN,
         host=prediction.host,
         alert_key=prediction.obstacle,
+        is_from_agent=True,
     )

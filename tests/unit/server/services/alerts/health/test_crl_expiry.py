@@ -16,6 +16,7 @@ from acme_manager.server.services.alerts.notified_alerts import select_notified_
 from acme_manager.server.services.hosts.reports.record import decode_host_report, encode_host_report
 from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.api.cluster.forecasts import api, clock, forecast, read_days_until_outage
+from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.web.browser import administrator
 
@@ -127,3 +128,12 @@ async def test_report_stored_by_an_earlier_release_has_no_crls():
 async def test_report_with_an_unusable_expiry_time_is_refused(api, time):
     with raises_invalid_field("crls/0/next_update"):
         report(api, InstalledCrl(issuer="test", this_update=format_rfc3339(NOW), next_update=time))
+
+
+async def test_refused_host_without_certificates_gets_the_install_command_for_a_trust_target(api, clock):
+    report(api, crl(), sender="revoked-token")
+    clock.at += 2 * DAY
+    for path in ("alerts", "hosts"):
+        text = await (await api.client.get(f"/api/v1/{path}", headers=ADMIN)).get_data(as_text=True)
+        assert "host add --target TARGET --issuer ISSUER" in text
+        assert "host add CERTIFICATE" not in text
