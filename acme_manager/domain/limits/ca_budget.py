@@ -27,7 +27,7 @@ _PAUSE_KEY_PREFIX = "paused/"
 _RECORDED_AT_KEY_PREFIX = "noted/"
 _ESTIMATED_KEY_PREFIX = "estimated/"
 
-CA_PAUSE_REASON = "the CA asked this server to wait before ordering again"
+_CA_PAUSE_REASON = "the CA asked this server to wait before ordering again"
 _ESTIMATED_PAUSE_REASON = "the CA recently refused an order because of a rate limit, and gave no retry time"
 
 
@@ -75,7 +75,7 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
 
     def describe_pause(self, *, estimated: bool = False) -> str:
         """Describe a pause of the bucket for display."""
-        reason = _ESTIMATED_PAUSE_REASON if estimated else CA_PAUSE_REASON
+        reason = _ESTIMATED_PAUSE_REASON if estimated else _CA_PAUSE_REASON
         return f"{reason} ({self.display_name})" if self.about else reason
 
     def describe_limit(self, limit: TokenBucketLimit) -> str:
@@ -216,6 +216,22 @@ def _compute_pause_left(
     return until - now
 
 
+def list_paused_buckets(
+    limits: CaRateLimits, ledger: BudgetLedger, order: PlannedOrder, now: datetime
+) -> list[RateLimitBucket]:
+    """Return the buckets of an order for which the CA's own retry time still applies."""
+    return [
+        bucket
+        for bucket in _list_checked_buckets(limits, order)
+        if _compute_pause_left(ledger, bucket, order.expires, now) > timedelta()
+        and not _is_pause_estimated(ledger, bucket)
+    ]
+
+
+def _is_pause_estimated(ledger: BudgetLedger, bucket: RateLimitBucket) -> bool:
+    return ledger.get(bucket.pause_estimate_key) == ledger[bucket.pause_key]
+
+
 def is_pause_entry(key: str) -> bool:
     """Return True if a ledger key belongs to a pause."""
     return key.startswith((_PAUSE_KEY_PREFIX, _RECORDED_AT_KEY_PREFIX, _ESTIMATED_KEY_PREFIX))
@@ -249,7 +265,7 @@ def compute_batch_delay(
     for bucket, count in orders.items():
         pause_left = _compute_pause_left(ledger, bucket, expires, now)
         if pause_left > delay:
-            estimated = ledger.get(bucket.pause_estimate_key) == ledger[bucket.pause_key]
+            estimated = _is_pause_estimated(ledger, bucket)
             if pacing.waits_for_pause(bucket, estimated=estimated):
                 delay = pause_left
                 reason = bucket.describe_pause(estimated=estimated)
@@ -339,6 +355,11 @@ def draw_from_buckets(
     }
 
 
+def is_duplicate_limit_problem(problem: AcmeProblemDocument | None) -> bool:
+    """Return True if a `rateLimited` problem is about the certificates for exactly the ordered names."""
+    return problem is not None and "exact set" in problem.detail.lower()
+
+
 def infer_exhausted_buckets(
     problem: AcmeProblemDocument | None, identifiers: Sequence[Identifier]
 ) -> list[RateLimitBucket]:
@@ -358,7 +379,7 @@ def infer_exhausted_buckets(
     if named:
         return list(dict.fromkeys(named))
     detail = re.sub(r"https?://\S+", "", problem.detail.lower())
-    if "exact set" in detail:
+    if is_duplicate_limit_problem(problem):
         return same_names
     kind = (
         RateLimitKind.CONSECUTIVE_FAILURES

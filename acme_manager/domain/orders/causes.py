@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.common import errors
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.limits.ca_budget import is_duplicate_limit_problem
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link
 from acme_manager.domain.renewal.plan import RenewalState, compute_jitter_fraction, get_validity_period
 
@@ -62,6 +63,7 @@ REFUSED_KEY = "key"  # the CA won't certify the key (again): it is compromised, 
 CAA = "caa"
 CHALLENGE = "challenge"
 PRIVATE_CA = "private_ca"
+DUPLICATE_LIMIT = "duplicate limit"  # a runbook key for the cause `rate_limit`
 _WRONG_CERTIFICATE = "wrong_certificate"
 _HELD = "order_held"
 _PAUSED = "paused"
@@ -137,6 +139,8 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
             return _WRONG_CERTIFICATE
         case errors.DnsRecordMissed() if cause in {"dns", CHALLENGE}:
             return error.runbook_key
+        case errors.IssuerRateLimited() if is_duplicate_limit_problem(error.problem):
+            return DUPLICATE_LIMIT
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
@@ -145,7 +149,7 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
                 return "secondary validation"
             codes = [leaf.code for leaf in leaves]
             deciding = next((code for code in codes if _CAUSE_BY_ACME_PROBLEM.get(code, _REJECTED)[0] == cause), "")
-            return _RUNBOOK_KEY_BY_PROBLEM.get(deciding, error.runbook_key)
+            return error.runbook_key or _RUNBOOK_KEY_BY_PROBLEM.get(deciding, "")
     return error.runbook_key
 
 

@@ -47,7 +47,7 @@ from acme_manager.domain.limits.ca_budget import (
     list_failed_identifiers,
 )
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, CaRateLimits, RateLimitKind
-from acme_manager.domain.orders.causes import is_paused_names_problem
+from acme_manager.domain.orders.causes import DUPLICATE_LIMIT, is_paused_names_problem
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.tables import SharedMapRecords
@@ -187,13 +187,28 @@ class CaRateLimitBudgets:
         seconds, reason = self.enforced_delay(issuer, order)
         if not seconds:
             return
-        if not reason.startswith(budget.CA_PAUSE_REASON):
+        paused_set = self._get_paused_buckets(issuer, order).get(RateLimitKind.SET)
+        if paused_set is not None:
+            reason = paused_set.describe_pause()
+        else:
             reason = f"it would exceed a configured rate limit: {reason} (issuer.{issuer}.limits)"
-        raise BudgetSpent(
+        error = BudgetSpent(
             f"rate limited until {self.format_wait_end(seconds)}: issuer '{issuer}': the order was not sent "
             f"because {reason}. Retry after that time, or use another issuer",
             retry_after=seconds,
         )
+        if self.is_at_duplicate_limit(issuer, order):
+            error.runbook_key = DUPLICATE_LIMIT
+        raise error
+
+    def is_at_duplicate_limit(self, issuer: str, order: PlannedOrder) -> bool:
+        """Return True if a CA that limits duplicate certificates has refused only this exact set of names."""
+        limit = self.get_limits(issuer).certificates_per_set
+        return limit is not None and self._get_paused_buckets(issuer, order).keys() == {RateLimitKind.SET}
+
+    def _get_paused_buckets(self, issuer: str, order: PlannedOrder) -> Mapping[RateLimitKind, RateLimitBucket]:
+        buckets = budget.list_paused_buckets(self.get_limits(issuer), self.get_ledger(issuer), order, self._clock.now())
+        return {bucket.kind: bucket for bucket in buckets}
 
     def _spend(self, issuer: str, buckets: Iterable[RateLimitBucket]) -> None:
         changes = budget.draw_from_buckets(self.get_limits(issuer), self.get_ledger(issuer), buckets, self._clock.now())

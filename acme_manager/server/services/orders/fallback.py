@@ -135,10 +135,11 @@ class IssuerFailover:
             return await self._check_and_adapt_request(requested.moved_to, requested, scope.deadline)
 
     async def add_diagnosis(self, error: AcmeManagerError, ordered: Certificate) -> AcmeManagerError:
-        """Return an order's error, extended by its likely cause if one is found. Raises no errors."""
+        """Return an order's error, extended by its likely cause and its runbook key, if found. Raises no errors."""
         if not isinstance(error, IssuanceFailed):
             return error
         hint = ""
+        runbook_key = ""
         with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS) as scope, suppress(AcmeManagerError):
             cause = classify_issuance_error(error).name
             uses_dns, _ = self.deps.issuers.resolve_challenges(ordered)
@@ -146,10 +147,13 @@ class IssuerFailover:
                 hint = await self._diagnose_caa(ordered, scope.deadline)
             elif cause == CHALLENGE and uses_dns:
                 hint = await self._diagnose_excess_txt_records(ordered)
+                runbook_key = "stale TXT records"
             elif cause == "dns" and not uses_dns:
                 hint = await self._diagnose_missing_addresses(ordered)
+                runbook_key = "no address"
         if hint:
             error.args = (append_sentence(error, hint),)  # the error keeps its class, which determines its cause
+            error.runbook_key = runbook_key
         return error
 
     async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:
@@ -165,8 +169,7 @@ class IssuerFailover:
     async def _diagnose_missing_addresses(self, ordered: Certificate) -> str:
         """Return the preflight check's finding about names without an address; empty if all names have one."""
         findings = await check_challenge_addresses(self._lookup, ordered.identifiers, "http-01", None)
-        failed = next((finding for finding in findings if finding.ok is False), None)
-        return f"{failed.detail}; {failed.remedy}" if failed else ""
+        return "; ".join(finding.detail for finding in findings if finding.ok is False)
 
     async def _diagnose_excess_txt_records(self, ordered: Certificate) -> str:
         """Describe a name with so many TXT records that the CA may have missed the challenge; empty if none has."""
@@ -174,8 +177,7 @@ class IssuerFailover:
             if self._lookup.get_query_settings(name).ask_authoritative:  # resolvers would cache a negative response
                 txt_records = await self._lookup.fetch_records(name, TXT)
                 if len(txt_records.data) > _MAX_OTHER_TXT_RECORDS:
-                    problem = f"{txt_records.name} has {len(txt_records.data)} other TXT records"
-                    return f"{problem}: delete the stale records, because the CA may not read that many"
+                    return f"{txt_records.name} has {len(txt_records.data)} other TXT records"
         return ""
 
     async def _check_and_adapt_request(self, issuer_name: str, requested: Certificate, deadline: float) -> Certificate:

@@ -370,6 +370,8 @@ class PreflightChecker:
         if seconds:
             detail = f"the rate limit has been reached: {limit}"
             remedy = f"wait until {budgets.format_wait_end(seconds)}, or use another issuer"
+            if budgets.is_at_duplicate_limit(issuer, order):
+                remedy = f"add another name to the certificate, import an existing certificate, {remedy}"
             return [PreflightResult(check="budget", ok=False, detail=detail, remedy=remedy)]
         seconds, limit = budgets.forecast_delay(issuer, order)
         if seconds:

@@ -28,6 +28,7 @@ pytestmark = pytest.mark.exhaustive
 
 ROOT = Path(__file__).parents[4]
 FILES_THAT_CAUSE_ALERTS = (
+    "unit/server/services/orders/test_fallback.py",
     "unit/server/web/overview/test_alert_advice.py",
     "unit/server/web/overview/test_dashboard.py",
     "unit/server/acme_server/test_renewal_loops.py",

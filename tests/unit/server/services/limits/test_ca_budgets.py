@@ -20,6 +20,7 @@ from acme_manager.domain.limits.ca_rate_limits import (
     RenewalExemption,
     TokenBucketLimit,
 )
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.server.services.limits import ca_budgets as module
 from tests.unit.server.services.limits.nodes import (
     DAY,
@@ -397,3 +398,21 @@ def test_retry_time_blocks_only_the_refused_names_and_paces_automatic_work(node:
         node.order("b.example.com", "a.example.com")
     node.clock.forward(HOUR)
     node.order("b.example.com", "a.example.com")
+
+
+@pytest.mark.parametrize(
+    ("detail", "runbook_key"),
+    [
+        ("too many certificates (5) already issued for this exact set of identifiers", "duplicate limit"),
+        ('too many certificates (50) already issued for "example.com"', ""),
+        ('too many failed authorizations (5) for "a.example.com"', ""),
+        ("too many new orders", ""),
+    ],
+)
+def test_only_the_duplicate_limit_gets_its_advice_also_in_a_repeated_request(node, detail, runbook_key):
+    refusal = rate_limit_error(detail, 1234.0)
+    node.refused("a.example.com", error=refusal)
+    with pytest.raises(BudgetSpent) as repeated:
+        node.order("a.example.com")
+    assert classify_issuance_error(refusal).runbook_key == runbook_key
+    assert classify_issuance_error(repeated.value).runbook_key == runbook_key

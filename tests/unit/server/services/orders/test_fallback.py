@@ -28,6 +28,7 @@ from acme_manager.common.ports.challenges import ChallengeRecord
 from acme_manager.common.ports.issuance import IssuerMetadata, OrderRequest
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.orders.order import CaOrder
 from acme_manager.server.services.orders.fallback import FailoverHistory
 from tests.fakes.ca import MemoryCa
@@ -363,6 +364,7 @@ async def test_error_suggests_stale_dns_records(left: int, ask_authoritative: bo
     assert str(caught.value).endswith(message) is not expected
     counts = re.findall(r"_acme-challenge.example.com has (\d+) other TXT records", str(caught.value))
     assert counts == (["8"] if expected else [])
+    assert (classify_issuance_error(caught.value).runbook_key == "stale TXT records") is expected
 
 
 async def test_resumed_renewal_still_names_the_replaced_certificate() -> None:
@@ -390,4 +392,4 @@ async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_
     async with open_harness(ca=ca, lookup=lookup) as harness:
         with pytest.raises(DomainValidationFailed) as caught:
             await harness.certificates.request(ALICE, certificate_params(http_challenge="kvring"))
-    assert ("add an A or AAAA record for example.com" in str(caught.value)) is not has_address
+    assert classify_issuance_error(caught.value).runbook_key == ("CA lookup" if has_address else "no address")

@@ -100,7 +100,9 @@ async def test_every_request_failure_shows_remedy_until_request_succeeds() -> No
 
 GATEWAY_RESPONSE = CaResponse(403, httpx.Headers(), b"", NOW, httpx.URL("https://ca.test/new-order"))
 DISTANT_FAILURE = AcmeProblemDocument(f"{ACME}dns", "During secondary validation: query timed out")
+DUPLICATES = AcmeProblemDocument(f"{ACME}rateLimited", "too many certificates for this exact set of identifiers")
 SPECIFIC_CAUSES = {
+    "duplicate limit": ("rate_limit", errors.IssuerRateLimited("refused", DUPLICATES)),
     "not ACME": ("ca_unavailable", NonAcmeResponse("test", "new order", GATEWAY_RESPONSE)),
     "secondary validation": ("dns", errors.DomainValidationFailed("refused", DISTANT_FAILURE)),
     "record missed": ("dns", errors.DnsRecordMissed("refused", AcmeProblemDocument(f"{ACME}dns", "NXDOMAIN"))),
