@@ -293,7 +293,7 @@ async def dismiss_follow_up_with_audit(viewer: Viewer, alert: ActiveAlert) -> No
     if not isinstance(facts, FollowUpFacts):
         raise Conflict("this alert can't be dismissed: the alert ends when its cause is fixed")
     current_request().set_audit_detail(alert.summary.title)
-    await current_services().alerts.collector.follow_ups.dismiss(facts.id)
+    await current_services().alerts.follow_ups.dismiss(facts.id)
 
 
 def rank_alert_urgency(alert: ActiveAlert, forecast: OutageForecast) -> tuple[bool, float, int]:

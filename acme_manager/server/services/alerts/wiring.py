@@ -30,6 +30,7 @@ from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.node_checks.wiring import HealthServices
 from acme_manager.server.services.renewal.ari import moved_window_entries
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUps
 
 _COUNT_TTL_SECONDS = 30.0
 _MAX_CACHED_COUNTS = 1000
@@ -41,6 +42,7 @@ class AlertServices:
 
     context: SystemAlertContext
     collector: AlertCollector
+    follow_ups: FollowUps
     obstacles: RenewalObstacleTracker
     recent_counts: ExpiringCache[AlertCount]  # by viewer
 
@@ -126,6 +128,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
     return AlertServices(
         context=alert_context,
         collector=alerts,
+        follow_ups=deps.follow_ups,
         obstacles=obstacles,
         recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
     )

@@ -10,12 +10,13 @@ from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import split_chain
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 
 _log = structlog.get_logger(__name__)
 
 
-async def revoke_rejected(revocations: RevocationService, record: OrderRecord, chain: str) -> None:
+async def revoke_rejected(deps: NodeDeps, revocations: RevocationService, record: OrderRecord, chain: str) -> None:
     """Revoke the leaf of a rejected chain, or queue its revocation if the CA fails. Other errors raise an alert.
 
     Discarding the certificate is not enough: a holder of the private key can get the certificate from the PKI engine
@@ -35,9 +36,9 @@ async def revoke_rejected(revocations: RevocationService, record: OrderRecord, c
             error=str(error),
             alerted_as="manual_revocation",
         )
-        await revocations.deps.follow_ups.record(
+        await deps.follow_ups.record(
             FollowUpKind.MANUAL_REVOCATION,
             record.certificate.key,
             f"A wrongly issued certificate from the issuer {record.ordered.issuer} was discarded, but could not be "
-            f"revoked. The log of the node {revocations.deps.ring.name} has the certificate and the error",
+            f"revoked. The log of the node {deps.ring.name} has the certificate and the error",
         )

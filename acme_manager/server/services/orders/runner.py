@@ -91,7 +91,7 @@ class OrderRunner:
             await self.open_orders.write(record)
             return accepted
         if self.deps.issuers.is_private_ca(record.ordered.issuer):
-            await revoke_rejected(self.revocations, record, accepted.issued.chain)
+            await revoke_rejected(self.deps, self.revocations, record, accepted.issued.chain)
         return replacement
 
     async def _order_until_accepted(self, order: ActiveOrder, history: FailoverHistory) -> AcceptedChain:
@@ -102,7 +102,7 @@ class OrderRunner:
                 return await self.ca_orders.run(order)
             except AcmeManagerError as error:
                 if isinstance(error, CertificateRejected) and error.chain:
-                    await revoke_rejected(self.revocations, order.record, error.chain)
+                    await revoke_rejected(self.deps, self.revocations, order.record, error.chain)
                 if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
                     self.open_orders.queue_txt_record_removal(order.record)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)

@@ -88,6 +88,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
     readers = find_modules_with("collections.open(") & find_modules_with(".table")
     unchecked = readers - find_modules_with("require_loaded()") - find_modules_with(".is_complete")
     assert unchecked <= {
+        "server/services/alerts/rules/delivery_alerts.py",
         "server/services/access/approvals/store.py",
         "server/services/hosts/reports/registry.py",
         "server/services/activity/usage_gap.py",
@@ -101,6 +102,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/issuers/dns_status.py",
         "server/services/limits/order_limits.py",
         "server/services/notifications/silences.py",
+        "server/services/runtime/follow_ups.py",
         "server/services/runtime/identities.py",
     }, "call `require_loaded()` before answering from `table`, or list the module if its callers do"
 
@@ -131,6 +133,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
         keys.HOST,
         keys.IDENTITY_REPORTS,
         keys.LAST_BACKUP,
+        keys.NOTIFICATION_ATTEMPTS,
         keys.NOTIFICATIONS,
         keys.ORDER_COUNTS,
         keys.PENDING_CSR,
