@@ -57,7 +57,7 @@ def ask_for_variables(dialogue: TargetDialogue, names: Collection[str]) -> Mappi
 
 def ask_open_questions(dialogue: TargetDialogue, questions: Iterable[Question]) -> None:
     """Ask the questions that have no answer yet. Raises ConfigInvalid."""
-    parsers = {**_PARSERS, "address": partial(_parse_address, dialogue)}
+    parsers: dict[str, Callable[[str], str]] = {**_PARSERS, "address": partial(_parse_address, dialogue)}
     if dialogue.target.acmesh_hook in _PROXMOX_HOOKS:
         parsers["user"] = partial(_parse_proxmox_user, dialogue)
         parsers["token-name"] = partial(_parse_proxmox_token_name, dialogue)
