@@ -63,7 +63,7 @@ def _describe_target(target: Target) -> str:
     if target.summary and len(_PRODUCTS_BY_TARGET.get(target.id, ())) <= 1:  # otherwise, it describes other rows too
         sentences.append(target.summary)
     limits = _format_limits(target)
-    if limits and target.group is not TargetGroup.TRUST:  # the private CA's guide explains those limits
+    if limits and target.group is not TargetGroup.TRUST:  # those limits are too long for a table
         sentences.append(f"Limits: {limits}")
     return ". ".join(sentences)
 
