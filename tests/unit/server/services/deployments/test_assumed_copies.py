@@ -188,7 +188,7 @@ async def test_advice_works_in_the_cli(tmp_path):
         for command, *options in (["download", "-o", str(tmp_path)], ["forget-copy"]):
             await site.renew()
             shown = await run_cli("certificate", "show", "www", environ=environ)
-            assert f"certificate {command} NAME --place LOCATION" in " ".join(shown.stdout.split())
+            assert f"certificate {command} CERTIFICATE --place LOCATION" in " ".join(shown.stdout.split())
             result = await run_cli("certificate", command, "www", "--place", "NAS", *options, environ=environ)
             assert result.exit_code == 0, result
             assert await site.send("GET", "alerts") == []
