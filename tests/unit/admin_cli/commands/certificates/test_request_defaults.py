@@ -103,7 +103,7 @@ async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
         await site.run(f"certificate renew {DOMAIN} --dry-run")
         assert "test failed" in await site.run("dns list")
         assert "The DNS credentials org don't work" in await site.run("status", 4)
-        assert "edit config.yml" in str(await send(site.api, "GET /alerts", 200))
+        assert "in config.yml" in str(await send(site.api, "GET /alerts", 200))
         assert set(site.api.services.issuer_settings.dns_status.get_failures_by_zone("org")) == {"example.org"}
 
 
