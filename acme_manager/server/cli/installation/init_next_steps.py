@@ -19,8 +19,8 @@ _RUNNING_NOTICE = "\nThe server is running. Open"
 _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in with the API key.
 {warning}
 
-{first_step} Its page shows an install command for nginx, Apache, HAProxy or Caddy.
-To migrate a host from certbot, acme.sh or lego, click "Add a host" on the Hosts page instead.
+{issuer_step}To get certificates for a web server, click "Add a host" on the Hosts page.
+That also migrates a host from certbot, acme.sh or lego. For other uses, request a certificate on the Certificates page.
 {secret}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
@@ -76,9 +76,7 @@ def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_r
         if config.embedded
         else "",
         flags=places.path_flags_suffix,
-        first_step="Request your first certificate there."
-        if has_issuer
-        else "Add an issuer, and request a certificate.",
+        issuer_step="" if has_issuer else "Add an issuer first. ",
         address=join_host_port(tls.server_name or detect_local_address(), 8989),
         warning=_CERTIFICATE_PENDING_NOTICE
         if tls.names
