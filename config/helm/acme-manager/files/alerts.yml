@@ -147,7 +147,7 @@ groups:
           severity: warning
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
-          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate on its page. The server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
+          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate in the web UI. The server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).

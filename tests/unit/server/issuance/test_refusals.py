@@ -92,8 +92,12 @@ async def test_other_caa_errors_keep_the_authorization(autojump_clock, detail):
 @pytest.mark.parametrize(
     ("settings", "detail", "ending"),
     [
-        ({}, "Account is deactivated", "add a second issuer on the Issuers page"),
-        ({"eab": True, "kid": "a", "hmac": "A" * 44}, "Account is deactivated", "a new key ID on the Issuers page"),
+        ({}, "Account is deactivated", "add a second issuer on the Issuers page .*, and move the certificates there"),
+        (
+            {"eab": True, "kid": "a", "hmac": "A" * 44},
+            "Account is deactivated",
+            "a new key ID on the Issuers page .*--eab-kid.*",
+        ),
         ({}, "Your address is blocked", "Your address is blocked"),
     ],
 )

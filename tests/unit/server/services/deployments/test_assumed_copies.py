@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from random import Random
 
 import pytest
@@ -188,7 +189,7 @@ async def test_advice_works_in_the_cli(tmp_path):
         for command, *options in (["download", "-o", str(tmp_path)], ["forget-copy"]):
             await site.renew()
             shown = await run_cli("certificate", "show", "www", environ=environ)
-            assert f"certificate {command} CERTIFICATE --place LOCATION" in " ".join(shown.stdout.split())
+            assert re.search(rf"certificate {command} \S*www --place LOCATION", " ".join(shown.stdout.split()))
             result = await run_cli("certificate", command, "www", "--place", "NAS", *options, environ=environ)
             assert result.exit_code == 0, result
             assert await site.send("GET", "alerts") == []
