@@ -70,6 +70,8 @@ from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.backup.status import has_daily_backups
 from acme_manager.server.services.collections.registry import CollectionRegistry
+from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.issuer_settings.wiring import register_initial_entries_import
 from acme_manager.server.services.issuers.issuers import IssuerPool, IssuerRegistry
 from acme_manager.server.services.issuers.solvers import (
@@ -80,8 +82,6 @@ from acme_manager.server.services.issuers.solvers import (
 )
 from acme_manager.server.services.node_checks.checks import register_clock_monitor, register_external_storage_monitors
 from acme_manager.server.services.node_checks.rollout import StorageReachability, track_rollout_readiness
-from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.runtime.dependencies import NodeContext, NodeDeps
 from acme_manager.server.services.runtime.readiness import HealthCheck, NodeHealthChecker
 from acme_manager.server.services.runtime.storage import exchange_hosts_with_free_disk_space, run_embedded_storage

@@ -21,13 +21,13 @@ from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
-from acme_manager.server.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
-from acme_manager.server.services.catalogue.row import SORT_KEYS
-from acme_manager.server.services.catalogue.views import CatalogueQuery, correct_search_typos
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
-from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
+from acme_manager.server.services.monitoring.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.server.services.monitoring.catalogue.row import SORT_KEYS
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery, correct_search_typos
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.settings import Settings

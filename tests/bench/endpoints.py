@@ -26,7 +26,7 @@ from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import CHECK_INTERVAL_SECONDS, AddressResult, EndpointState, ServedCertificate
 from acme_manager.domain.limits.sizes import MAX_ENDPOINTS
 from acme_manager.server.services.collections.stored import Record, StoredCollection
-from acme_manager.server.services.endpoints.registry import ENDPOINT_RESULTS
+from acme_manager.server.services.features.endpoints.registry import ENDPOINT_RESULTS
 from tests.bench import machine
 from tests.bench.figures import say, spread, table
 from tests.fakes.storage import MemoryStorage

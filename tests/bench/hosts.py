@@ -31,8 +31,8 @@ from tests.bench.large_requests import Holds
 from tests.bench.servers import BenchFailed
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.harness import ADMIN, Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW, MovableClock
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import administrator, owner
 
 SMALL_FLEET = 100

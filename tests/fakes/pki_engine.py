@@ -16,9 +16,9 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.issuance.pki_engine import PkiEngineApi
 from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from tests.fakes.crl_ca import CrlCa
 

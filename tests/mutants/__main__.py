@@ -42,9 +42,10 @@ CORES = {
     "orders": Core(
         ["server/services/orders"],
         [
-            *(f"tests/unit/server/services/{name}" for name in ("orders", "certificates", "bulk_operations", "leader")),
+            *(f"tests/unit/server/services/{name}" for name in ("orders", "certificates", "leader")),
             *(f"tests/unit/server/services/{name}" for name in ("certificate_store", "revocation")),
             *(
+                "tests/unit/server/services/features/bulk_operations",
                 "tests/unit/server/issuance",
                 "tests/unit/server/formats/test_records.py",
                 "tests/unit/server/dns/test_rate_limiter.py",

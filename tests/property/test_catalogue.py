@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.host_report import InstalledCertificate
-from acme_manager.server.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.server.services.catalogue.row import SORT_KEYS
-from acme_manager.server.services.catalogue.views import CatalogueQuery
-from tests.unit.server.services.catalogue.harness import DAY, CatalogueSetup, certificate, open_catalogue
+from acme_manager.server.services.monitoring.catalogue.catalogue import CertificateCatalogue
+from acme_manager.server.services.monitoring.catalogue.row import SORT_KEYS
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
+from tests.unit.server.services.monitoring.catalogue.harness import DAY, CatalogueSetup, certificate, open_catalogue
 
 _NAMES = ("a.example", "b.example", "c.example")
 _OWNERS = ("al", "alice", "bob")

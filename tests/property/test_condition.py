@@ -22,7 +22,7 @@ from acme_manager.domain.health.condition import (
 from acme_manager.domain.health.condition_rules import evaluate_condition
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
-from acme_manager.server.services.catalogue.views import build_timeline
+from acme_manager.server.services.monitoring.catalogue.views import build_timeline
 from tests.property.strategies import instants
 
 _moments = st.floats(-0.2, 1.3)

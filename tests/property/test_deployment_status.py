@@ -16,8 +16,14 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
-from tests.unit.server.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
-from tests.unit.server.services.catalogue.harness import DAY, NOW, CatalogueSetup, certificate, open_catalogue
+from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
+from tests.unit.server.services.monitoring.catalogue.harness import (
+    DAY,
+    NOW,
+    CatalogueSetup,
+    certificate,
+    open_catalogue,
+)
 
 _HOSTS = ("web-1", "web-2", "mail-1")
 _steps = st.tuples(

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from acme_manager.server.services.catalogue.certificate_metrics import (
+from acme_manager.server.services.monitoring.catalogue.certificate_metrics import (
     MetricFamily,
     format_prometheus_labels,
     merge_user_labels,

@@ -31,9 +31,16 @@ from acme_manager.server.services.hosts.status.problems import HostProblemKind, 
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.services.hosts.status.refusal import find_refusal
 from tests.fakes.single_node import SingleNode
-from tests.unit.server.services.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
-from tests.unit.server.services.catalogue.harness import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
 from tests.unit.server.services.harness import NOW, make_host_registry, settings_with
+from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
+from tests.unit.server.services.monitoring.catalogue.harness import (
+    DAY,
+    LE,
+    OTHER,
+    CatalogueSetup,
+    certificate,
+    open_catalogue,
+)
 
 OWNERS = ("alice", "alice", "alice", "bob")
 DOMAINS = ("a.example", "b.example")

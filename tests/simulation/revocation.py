@@ -37,7 +37,7 @@ from tests.fakes.clock import virtual_clock
 from tests.fakes.limits import Gate, LetsEncrypt
 from tests.fakes.storage import MemoryStorage
 from tests.support.stored_certificates import issued
-from tests.unit.server.services.bulk_operations.harness import open_operating
+from tests.unit.server.services.features.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.renewal.harness import MovingClock
 

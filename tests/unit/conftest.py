@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.common.util.pki_key_reader import FileContents, read_file_contents
-from acme_manager.server.services.imports import uploads
+from acme_manager.server.services.features.imports import uploads
 
 
 @pytest.fixture

@@ -51,6 +51,7 @@ _LEADING_KEYS = ("ts", "caller", "level", "msg")
 _KEYS_OMITTED_FROM_DETAILS = frozenset({*_LEADING_KEYS, "request_id", "retry_in"})
 _NEEDS_QUOTES = re.compile(r'[\s="\\\x00-\x1f\x7f-\xa0\ud800-\uf8ff\ufffe\uffff\U0010fffe\U0010ffff]')
 _INVALID_KEY_CHARACTER = re.compile(r'[\s="]|[^\x21-\x7e]')
+_SERVICE_GROUP_PATTERN = re.compile(r"^services\.(?:features|monitoring)\.")
 
 LogFields = MutableMapping[str, Any]
 
@@ -129,7 +130,8 @@ def log_config_errors(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
 
 def format_caller(logger_name: str) -> str:
     """Return the `caller` of a logger's lines and metrics. Users filter by this value, so a move must not change it."""
-    return logger_name.removeprefix("acme_manager.").removeprefix("server.").removeprefix("common.")
+    caller = logger_name.removeprefix("acme_manager.").removeprefix("server.").removeprefix("common.")
+    return _SERVICE_GROUP_PATTERN.sub("services.", caller)
 
 
 def _is_journal_stream(stream: BinaryIO) -> bool:

@@ -29,22 +29,22 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.alerts.fixes.certificate_fix import is_dismissible
-from acme_manager.server.services.alerts.grouping import (
+from acme_manager.server.services.features.bulk_operations.progress import BulkOperationProgress
+from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import is_dismissible
+from acme_manager.server.services.monitoring.alerts.grouping import (
     CertificateCase,
     CertificateCaseGroup,
     worst_severity,
 )
-from acme_manager.server.services.alerts.health.forecasts import explain_outage
-from acme_manager.server.services.alerts.problem_list import ProblemList
-from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
-from acme_manager.server.services.alerts.rules.follow_up_alerts import FollowUpFacts
-from acme_manager.server.services.alerts.rules.host_alerts import limit_host_alerts
-from acme_manager.server.services.bulk_operations.progress import BulkOperationProgress
-from acme_manager.server.services.catalogue.problem_selection import MAX_PROBLEMS
-from acme_manager.server.services.catalogue.views import CatalogueQuery, DashboardOverview
-from acme_manager.server.services.hosts.status.problems import HostFacts
-from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.server.services.monitoring.alerts.health.forecasts import explain_outage
+from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
+from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.monitoring.alerts.rules.follow_up_alerts import FollowUpFacts
+from acme_manager.server.services.monitoring.alerts.rules.host_alerts import limit_host_alerts
+from acme_manager.server.services.monitoring.catalogue.problem_selection import MAX_PROBLEMS
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery, DashboardOverview
 
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20

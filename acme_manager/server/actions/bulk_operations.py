@@ -32,8 +32,8 @@ from acme_manager.server.http_server.requests.request import (
     redact_request_credentials,
 )
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
-from acme_manager.server.services.bulk_operations.metadata_changes import BulkChangeResult
-from acme_manager.server.services.bulk_operations.preview import KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
+from acme_manager.server.services.features.bulk_operations.preview import KeyReaderToken
 
 
 class KeyReaderTokenResponse(KeyReaderToken, frozen=True, kw_only=True):

@@ -34,8 +34,8 @@ from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_tim
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.downloads import make_csv_download
-from acme_manager.server.services.discovery.inventory import DiscoveryEntry
-from acme_manager.server.services.reports.weaknesses import list_weakness_codes
+from acme_manager.server.services.features.discovery.inventory import DiscoveryEntry
+from acme_manager.server.services.monitoring.reports.weaknesses import list_weakness_codes
 
 DEFAULT_IGNORE_PERIOD = timedelta(days=365)
 _MAX_AUDITED_CERTIFICATES = 40  # so many serial numbers fit into the detail of an entry

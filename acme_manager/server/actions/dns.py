@@ -32,7 +32,7 @@ from acme_manager.server.dns.providers import (
 )
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.alerts.grouping import CertificateCaseGroup
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCaseGroup
 from acme_manager.server.services.node_checks.checks import PluginStatus
 
 _MAX_LISTED_PROBLEMS = 8

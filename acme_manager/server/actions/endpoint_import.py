@@ -19,7 +19,7 @@ from acme_manager.domain.limits.sizes import MAX_ADDRESS_LIST_BYTES, limited_tex
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.endpoints import add_endpoints_with_audit, resolve_owner
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.endpoints.validation import (
+from acme_manager.server.services.features.endpoints.validation import (
     parse_confirmed_addresses,
     parse_endpoint,
     require_allowed_address,

@@ -26,7 +26,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.audit.context import get_current_origin
-from acme_manager.server.services.endpoints.validation import (
+from acme_manager.server.services.features.endpoints.validation import (
     parse_endpoint,
     require_allowed_address,
     require_covered_name,

@@ -10,7 +10,7 @@ from acme_manager.domain.health.health import Health
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import build_reader
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.alerts.health.health_report import HealthReport, ProblemRow
+from acme_manager.server.services.monitoring.alerts.health.health_report import HealthReport, ProblemRow
 
 
 async def report_visible_health(viewer: Viewer) -> HealthReport:

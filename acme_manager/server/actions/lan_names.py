@@ -16,7 +16,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.actions.endpoints import find_certificate
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.endpoints.lan_names import LanName
+from acme_manager.server.services.features.endpoints.lan_names import LanName
 
 
 @attrs.frozen(kw_only=True)

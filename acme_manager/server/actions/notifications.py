@@ -18,7 +18,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.notifiers.send import normalize_apprise_url
 from acme_manager.server.services.activity.notification_attempts import NotificationAttempt
-from acme_manager.server.services.notifications.stored_receiver import (
+from acme_manager.server.services.monitoring.notifications.stored_receiver import (
     StoredReceiver,
     is_paused,
     list_receiver_name_errors,

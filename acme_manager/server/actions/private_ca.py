@@ -11,7 +11,7 @@ from acme_manager.domain.private_ca.ca_hierarchy import find_root_certificates
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.private_ca.administration import Revoked
+from acme_manager.server.services.features.private_ca.administration import Revoked
 
 
 @attrs.frozen(kw_only=True)

@@ -18,8 +18,8 @@ from acme_manager.server.http_server.requests.request import (
     current_request,
     current_services,
 )
-from acme_manager.server.services.alerts.fixes.certificate_fix import explain_why_not_repeatable
-from acme_manager.server.services.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import explain_why_not_repeatable
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 
 _MAX_REPORTED_ERRORS = 100
 

@@ -33,8 +33,8 @@ from acme_manager.server.actions.alerts import (
     find_visible_alert,
 )
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.alerts.rules.host_alerts import OMITTED_HOSTS_ALERT_KEY
-from acme_manager.server.services.alerts.system import NO_LEADER_ALERT_KEY
+from acme_manager.server.services.monitoring.alerts.rules.host_alerts import OMITTED_HOSTS_ALERT_KEY
+from acme_manager.server.services.monitoring.alerts.system import NO_LEADER_ALERT_KEY
 
 _ID_BYTES = 6
 # A summary of other alerts, and the alerts during which no silence can be stored.

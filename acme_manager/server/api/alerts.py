@@ -54,8 +54,8 @@ from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.server.http_server.requests.query import SearchParameter, describe_choices, parse_query
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.alerts.grouping import CertificateCaseGroup
-from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCaseGroup
+from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import get_certificate_group
 
 routes = Blueprint("alerts", __name__, url_prefix="/api/v1/alerts")
 

@@ -28,10 +28,10 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
-from acme_manager.server.services.bulk_operations.metadata_changes import BulkChangeResult
-from acme_manager.server.services.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
-from acme_manager.server.services.bulk_operations.store import get_operation_sort_key
 from acme_manager.server.services.certificates.cleanup import CleanupReport, Line
+from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
+from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.store import get_operation_sort_key
 from acme_manager.server.services.impact.model import Impact
 
 routes = Blueprint("operations", __name__, url_prefix="/api/v1/operations")

@@ -33,7 +33,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.certificates.declarations import DeclarationResult
-from acme_manager.server.services.endpoints.declarations import check_endpoint_declarations
+from acme_manager.server.services.features.endpoints.declarations import check_endpoint_declarations
 
 routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
 

@@ -63,8 +63,8 @@ from acme_manager.server.http_server.requests.query import (
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response, stream_encoded_json, stream_encoded_json_list
 from acme_manager.server.http_server.responses.paging import NestedPageQuery, Pager
-from acme_manager.server.services.discovery.inventory import DiscoveryEntry
-from acme_manager.server.services.reports.weaknesses import list_weakness_codes
+from acme_manager.server.services.features.discovery.inventory import DiscoveryEntry
+from acme_manager.server.services.monitoring.reports.weaknesses import list_weakness_codes
 
 routes = Blueprint("discovered_certificates", __name__, url_prefix="/api/v1/discovery")
 

@@ -30,7 +30,7 @@ from acme_manager.server.http_server.requests.auth import describe_admin_route
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.alerts.grouping import CertificateCaseGroup
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCaseGroup
 
 routes = Blueprint("dns", __name__, url_prefix="/api/v1/dns")
 

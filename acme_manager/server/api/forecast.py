@@ -18,7 +18,7 @@ from acme_manager.server.http_server.openapi import API_KEY_SCHEME, BEARER_SCHEM
 from acme_manager.server.http_server.requests.auth import require_api_key, require_token_or_api_key
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.alerts.health.forecasts import build_forecast, explain_outage
+from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast, explain_outage
 
 routes = Blueprint("forecast", __name__, url_prefix="/api/v1/forecast")
 

@@ -21,7 +21,7 @@ from acme_manager.server.actions.schemas import (
 from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.server.http_server.requests.query import describe_choices, parse_query
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
-from acme_manager.server.services.alerts.health.health_report import describe_problem
+from acme_manager.server.services.monitoring.alerts.health.health_report import describe_problem
 
 routes = Blueprint("health", __name__, url_prefix="/api/v1/health")
 

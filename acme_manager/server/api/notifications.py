@@ -28,7 +28,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 
 routes = Blueprint("receivers", __name__, url_prefix="/api/v1/receivers")
 

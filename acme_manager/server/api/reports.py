@@ -18,8 +18,8 @@ from acme_manager.server.http_server.requests.auth import describe_admin_route
 from acme_manager.server.http_server.requests.query import describe_choices, parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
-from acme_manager.server.services.catalogue.row import WEAKNESSES
-from acme_manager.server.services.reports.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
+from acme_manager.server.services.monitoring.catalogue.row import WEAKNESSES
+from acme_manager.server.services.monitoring.reports.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
 
 routes = Blueprint("inventory_reports", __name__, url_prefix="/api/v1/reports")
 

@@ -36,7 +36,7 @@ from acme_manager.server.api.cluster.status import ClusterHealth, build_cluster_
 from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.catalogue.views import IssuanceAttemptEntry
+from acme_manager.server.services.monitoring.catalogue.views import IssuanceAttemptEntry
 
 routes = Blueprint("status", __name__, url_prefix="/api/v1")
 

@@ -120,7 +120,7 @@ async def send_test(config: Config, flags: Flags, receiver_name: str) -> None:
     """Send a test notification to a receiver and print the result. Raises NotFound, MessageFailed, ConfigInvalid."""
     from acme_manager.server.dns.credentials import DnsCredentialsReader
     from acme_manager.server.notifiers.send import NotificationFailed
-    from acme_manager.server.services.notifications.notifier import Notifier
+    from acme_manager.server.services.monitoring.notifications.notifier import Notifier
     from acme_manager.server.services.settings import Settings
 
     registry = CollectorRegistry()

@@ -75,7 +75,7 @@ _ADDITIONAL_SERVER_POLICY = """
 # Check a permission without causing a denial (storage/client.py).
 path "sys/capabilities-self" { capabilities = ["update"] }
 
-# The private CA (services/private_ca/builtin_ca.py).
+# The private CA (services/features/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
 """

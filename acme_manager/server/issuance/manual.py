@@ -31,7 +31,7 @@ MANUAL_REVOCATION_MESSAGE = (
 
 
 class ManualIssuer(Issuer):
-    """Refuses each step that needs the CA, and says what a person has to do instead. See services/imports/orders.py."""
+    """Refuses each step that needs the CA, and says what a person has to do instead (features/imports/orders.py)."""
 
     @property
     @override

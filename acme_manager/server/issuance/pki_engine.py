@@ -36,7 +36,7 @@ class SigningCaStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PrivateCaApi(Protocol):
-    """Revokes an engine's certificates and provides its trust bundle. See services/private_ca/engine_ca.py."""
+    """Revokes an engine's certificates and provides its trust bundle. See services/features/private_ca/engine_ca.py."""
 
     async def revoke_certificate(self, certificate: x509.Certificate) -> bool:
         """Revoke a certificate, and wait until the published CRL lists it. Return False if it was no longer valid."""

@@ -19,34 +19,19 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.services.access.approvals.workflow import Approvals
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.wiring import AccessServices, build_access_services
 from acme_manager.server.services.activity.wiring import ActivityServices
-from acme_manager.server.services.alerts.wiring import AlertServices, build_alert_services
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.backup.wiring import BackupServices, build_backup_services
-from acme_manager.server.services.bulk_operations.actions import BulkOperations
-from acme_manager.server.services.bulk_operations.directives import BulkDirectives
-from acme_manager.server.services.bulk_operations.drills import ReplacementDrills
-from acme_manager.server.services.bulk_operations.key_compromise import KeyCompromiseActions
-from acme_manager.server.services.bulk_operations.metadata_changes import BulkMetadataChanges
-from acme_manager.server.services.bulk_operations.wiring import (
-    BulkServices,
-    build_bulk_services,
-    install_bulk_directives,
-)
-from acme_manager.server.services.catalogue.wiring import CatalogueServices, build_catalogue_services
-from acme_manager.server.services.certificates.acme_client_orders import AcmeClientOrders
 from acme_manager.server.services.certificates.cleanup import StorageCleanup
 from acme_manager.server.services.certificates.declarations import DeclarationChecker
 from acme_manager.server.services.certificates.interrupted_requests import schedule_interrupted_requests
 from acme_manager.server.services.certificates.moves import CertificateMoves
-from acme_manager.server.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.server.services.certificates.renewal_preview import RenewalPreviewer
 from acme_manager.server.services.certificates.wiring import (
     CertificateServices,
@@ -55,14 +40,33 @@ from acme_manager.server.services.certificates.wiring import (
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
 from acme_manager.server.services.core import CorePorts, CoreServices, build_core
-from acme_manager.server.services.dane.tlsa_monitor import TlsaMonitor
-from acme_manager.server.services.dane.wiring import build_tlsa_monitor
 from acme_manager.server.services.deployments.collector import DeploymentCollector
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
-from acme_manager.server.services.discovery.inventory import DiscoveryInventory
-from acme_manager.server.services.discovery.wiring import build_discovery_inventory
-from acme_manager.server.services.endpoints.registry import EndpointRegistry
-from acme_manager.server.services.endpoints.wiring import EndpointServices, build_endpoint_services
+from acme_manager.server.services.features.acme_clients.orders import AcmeClientOrders
+from acme_manager.server.services.features.approvals.queued_requests import ApprovalRequestQueue
+from acme_manager.server.services.features.approvals.workflow import Approvals
+from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
+from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
+from acme_manager.server.services.features.bulk_operations.drills import ReplacementDrills
+from acme_manager.server.services.features.bulk_operations.key_compromise import KeyCompromiseActions
+from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkMetadataChanges
+from acme_manager.server.services.features.bulk_operations.wiring import (
+    BulkServices,
+    build_bulk_services,
+    install_bulk_directives,
+)
+from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.features.dane.wiring import build_tlsa_monitor
+from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.features.discovery.wiring import build_discovery_inventory
+from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.features.endpoints.wiring import EndpointServices, build_endpoint_services
+from acme_manager.server.services.features.imports.wiring import ImportServices, build_import_services
+from acme_manager.server.services.features.migrations.wiring import MigrationServices, build_migration_services
+from acme_manager.server.services.features.private_ca.administration import PrivateCaService
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
+from acme_manager.server.services.features.private_ca.wiring import build_private_ca_service
+from acme_manager.server.services.features.search.wiring import SearchServices, build_search_services
 from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
@@ -79,7 +83,6 @@ from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.updates import UpdateAnalyzer
 from acme_manager.server.services.impact.wiring import ImpactServices, build_impact_services
-from acme_manager.server.services.imports.wiring import ImportServices, build_import_services
 from acme_manager.server.services.installation_size import InstallationSize
 from acme_manager.server.services.issuer_settings.wiring import (
     IssuerSettingsServices,
@@ -93,21 +96,19 @@ from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.server.services.leader.wiring import LeaderServices
 from acme_manager.server.services.limits.wiring import LimitServices
-from acme_manager.server.services.migrations.wiring import MigrationServices, build_migration_services
+from acme_manager.server.services.monitoring.alerts.wiring import AlertServices, build_alert_services
+from acme_manager.server.services.monitoring.catalogue.wiring import CatalogueServices, build_catalogue_services
+from acme_manager.server.services.monitoring.notifications.notifier import Notifier
+from acme_manager.server.services.monitoring.notifications.receiver_store import ReceiverStore
+from acme_manager.server.services.monitoring.notifications.silencer import Silencer
+from acme_manager.server.services.monitoring.notifications.silences import Silences
+from acme_manager.server.services.monitoring.notifications.wiring import build_notifier_and_dispatcher
+from acme_manager.server.services.monitoring.reports.compliance import ComplianceReporter
 from acme_manager.server.services.node_checks.wiring import HealthServices, build_health_services
-from acme_manager.server.services.notifications.notifier import Notifier
-from acme_manager.server.services.notifications.receiver_store import ReceiverStore
-from acme_manager.server.services.notifications.silencer import Silencer
-from acme_manager.server.services.notifications.silences import Silences
-from acme_manager.server.services.notifications.wiring import build_notifier_and_dispatcher
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
-from acme_manager.server.services.private_ca.administration import PrivateCaService
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
-from acme_manager.server.services.private_ca.wiring import build_private_ca_service
 from acme_manager.server.services.renewal.wiring import RenewalServices
-from acme_manager.server.services.reports.compliance import ComplianceReporter
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
 from acme_manager.server.services.runtime.dependencies import NodeContext, NodeDeps
@@ -117,7 +118,6 @@ from acme_manager.server.services.runtime.readiness import (
     HealthCheck,
     LatestDenial,
 )
-from acme_manager.server.services.search.wiring import SearchServices, build_search_services
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.access_changes import AccessChangeLog
 from acme_manager.server.services.state.dirty_log import DirtyLog

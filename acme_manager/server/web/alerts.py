@@ -47,8 +47,12 @@ from acme_manager.server.actions.silences import (
 )
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.activity.attempts import FAILED, REMOVED
-from acme_manager.server.services.alerts.grouping import CertificateCase, CertificateCaseGroup, worst_severity
-from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.monitoring.alerts.grouping import (
+    CertificateCase,
+    CertificateCaseGroup,
+    worst_severity,
+)
+from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import get_certificate_group
 from acme_manager.server.web.certificates.form_helpers import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8

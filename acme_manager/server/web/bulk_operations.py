@@ -46,10 +46,10 @@ from acme_manager.server.actions.bulk_operations import (
 )
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.alerts.grouping import mask_names_and_numbers
-from acme_manager.server.services.bulk_operations.metadata_changes import BulkChangeResult
-from acme_manager.server.services.bulk_operations.preview import ESTIMATE_EXPLANATION
-from acme_manager.server.services.catalogue.views import CatalogueQuery
+from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
+from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION
+from acme_manager.server.services.monitoring.alerts.grouping import mask_names_and_numbers
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from acme_manager.server.web.access.viewer import require_admin_or_auditor
 from acme_manager.server.web.hosts.management import EnrolledMachine
 from acme_manager.server.web.rendering.filters import (

@@ -35,9 +35,9 @@ from acme_manager.server.actions.discovery import (
 from acme_manager.server.http_server.requests.query import MAX_INTEGER_PARAMETER, parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.catalogue.row import WEAKNESSES
-from acme_manager.server.services.discovery.inventory import DiscoveryEntry
-from acme_manager.server.services.reports.weaknesses import list_weakness_codes
+from acme_manager.server.services.features.discovery.inventory import DiscoveryEntry
+from acme_manager.server.services.monitoring.catalogue.row import WEAKNESSES
+from acme_manager.server.services.monitoring.reports.weaknesses import list_weakness_codes
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.forms import Form, form_page
 from acme_manager.server.web.rendering.page import redirect_to, render_page, wants_json

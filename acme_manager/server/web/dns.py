@@ -17,8 +17,11 @@ from acme_manager.server.dns.providers import SUPPORT_TIER_LABELS
 from acme_manager.server.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.alerts.fixes.certificate_fix import CertificateFixes
-from acme_manager.server.services.alerts.fixes.credentials_fix import build_credentials_link, get_dns_provider
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
+from acme_manager.server.services.monitoring.alerts.fixes.credentials_fix import (
+    build_credentials_link,
+    get_dns_provider,
+)
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.alerts import find_cause_action
 from acme_manager.server.web.rendering.forms import Form, form_handler

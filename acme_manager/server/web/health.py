@@ -13,7 +13,7 @@ from acme_manager.domain.health.health import PROBLEM_LEVELS, SubjectKind
 from acme_manager.server.actions.health import make_health_adapter, report_visible_health
 from acme_manager.server.http_server.requests.query import describe_choices, parse_query
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.alerts.health.health_report import describe_problem
+from acme_manager.server.services.monitoring.alerts.health.health_report import describe_problem
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.page import render_page, wants_json
 from acme_manager.server.web.rendering.paging import parse_page_request

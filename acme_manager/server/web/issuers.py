@@ -20,9 +20,9 @@ from acme_manager.server.actions.issuers import IssuerResponse, build_issuer_res
 from acme_manager.server.actions.limits import build_rate_limit_usage_response, search_rate_limit_windows
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import CatalogueQuery
 from acme_manager.server.services.issuers.health import IssuerHealth
 from acme_manager.server.services.issuers.private_ca_roles import find_builtin_max_days
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.page import CommonPageQuery, render_page_or_json
 from acme_manager.server.web.rendering.paging import paginate

@@ -25,7 +25,7 @@ from acme_manager.domain.notifications.email_settings import EmailSettings, chan
 from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.server.notifiers import send
 from acme_manager.server.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver, validate_receiver
 from tests.support import tls
 from tests.support.faults import Reply, Request, faulty_server
 from tests.support.preloaded_script import preloaded

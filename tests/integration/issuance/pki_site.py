@@ -13,10 +13,10 @@ from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.features.private_ca.declarations import BUILTIN_CA
+from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.server.services.private_ca.declarations import BUILTIN_CA
-from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import OpenBao, openbao

@@ -17,8 +17,8 @@ from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.storage.vault import VaultStorage, open_vault
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
-from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.features.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
 from tests.fakes.pki_engine import add_private_ca
 from tests.support.mutual_tls import CLIENT_ISSUER
 from tests.unit.server.api.harness import ADMIN, Api

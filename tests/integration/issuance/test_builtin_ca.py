@@ -33,10 +33,10 @@ from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.issuance.vault_pki import PkiIssuer
+from acme_manager.server.services.features.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer
-from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
-from acme_manager.server.services.private_ca.engine_ca import EnginePrivateCa
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
 from scripts.support.markdown_pages import blocks, pages
 from tests.integration.issuance.helpers import make_request
 from tests.integration.site import case, eventually, names

@@ -31,7 +31,7 @@ from tests.integration.issuance.pki_site import OPEN_ROLE, POLICY, READ_ROLES, R
 from tests.integration.site import case, leaf, names
 from tests.integration.storage.roles import set_policy
 from tests.unit.server.acme_server.harness import csr_for
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import administrator
 
 pytestmark = pytest.mark.vault

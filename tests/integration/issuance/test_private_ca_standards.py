@@ -26,7 +26,7 @@ from acme_manager.domain.certificates.keys import KeyType, create_csr, generate_
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
 from acme_manager.domain.private_ca.offline_root import validate_offline_root_import
-from acme_manager.server.services.private_ca.builtin_ca import BuiltinCaMaintainer
+from acme_manager.server.services.features.private_ca.builtin_ca import BuiltinCaMaintainer
 from scripts.support.markdown_pages import blocks
 from tests.integration.issuance.vault_commands import SET_UP, run_vault_commands
 from tests.integration.site import case

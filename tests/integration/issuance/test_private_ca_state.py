@@ -22,14 +22,14 @@ from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
-from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
-from acme_manager.server.services.private_ca import revalidation
-from acme_manager.server.services.private_ca.builtin_ca import add_builtin_root
-from acme_manager.server.services.private_ca.offline_changes import (
+from acme_manager.server.services.features.private_ca import revalidation
+from acme_manager.server.services.features.private_ca.builtin_ca import add_builtin_root
+from acme_manager.server.services.features.private_ca.offline_changes import (
     create_intermediate_csr,
     import_from_offline_root,
 )
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
+from acme_manager.server.services.node_checks.issuers import IssuerHealthChecker
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.issuance.pki_site import OPEN_ROLE
 from tests.integration.issuance.private_ca_nodes import ShiftedClock, open_ca_node
@@ -38,7 +38,7 @@ from tests.integration.storage.roles import make_role, set_policy
 from tests.support.mutual_tls import CLIENT_ISSUER
 from tests.support.servers.openbao import openbao
 from tests.unit.server.api.harness import ADMIN
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 
 POLICY = """
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }

@@ -9,7 +9,7 @@ from acme_manager.common.errors import PkiRequestTooLarge
 from acme_manager.common.storage.vault import open_vault
 from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.domain.private_ca.ca_hierarchy import SignedCrl
-from acme_manager.server.services.private_ca.additions import merge_crl_additions
+from acme_manager.server.services.features.private_ca.additions import merge_crl_additions
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.storage.roles import make_role, set_policy
 from tests.support.servers.openbao import openbao

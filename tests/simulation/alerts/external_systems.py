@@ -103,7 +103,7 @@ class Outside:
             "acme_manager.server.app.open_acme_issuer": lambda config, *_: nullcontext(self.cas[config.name]),
             "acme_manager.server.dns.propagation.DnsPropagationChecker.query_txt_values": self.name_server.query,
             "acme_manager.server.dns.solver_factory.DnsLookup": lambda _config: self.resolver,
-            "acme_manager.server.services.notifications.notifier.send_webhook": self._receive_notification,
+            "acme_manager.server.services.monitoring.notifications.notifier.send_webhook": self._receive_notification,
             "acme_manager.common.util.clock.SystemClock.now": self._read_clock,
         }
         with ExitStack() as stack:

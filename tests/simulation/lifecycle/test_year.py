@@ -144,7 +144,7 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
         "renewals by ari are not even",
     ),
     "people are told to sleep whatever fails": (
-        "server.services.catalogue.health_index.list_certificate_reasons",
+        "server.services.monitoring.catalogue.health_index.list_certificate_reasons",
         lambda *_: [],
         {"certificates": 51, "share_of_short_lived": 1, "length": 30 * DAY},
         "no error was forecast",

@@ -31,7 +31,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import PrivateKey, hash_pem_text
 from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
-from acme_manager.server.services.alerts.health.forecasts import build_forecast
+from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast
 from tests.fakes.clock import virtual_clock
 from tests.fakes.limits import MAX_REFUSALS_PER_LIMIT
 from tests.fakes.single_node import SingleNode

@@ -36,7 +36,7 @@ def test_each_prefix_of_the_shared_map_belongs_to_one_module(places):
     owners = {line: set(modules) - migration for line, modules in places.items() if line.startswith("shared-map ")}
     # These collections use tables of other modules.
     owners["shared-map disclosed/"].remove("acme_manager.server.services.state.state")
-    owners["shared-map operation/"].remove("acme_manager.server.services.bulk_operations.directives")
+    owners["shared-map operation/"].remove("acme_manager.server.services.features.bulk_operations.directives")
     assert not {line: modules for line, modules in owners.items() if len(modules) > 1}, "choose an unused map prefix"
 
 
@@ -44,7 +44,7 @@ def test_a_class_can_be_pinned_by_its_full_name(places, monkeypatch, tmp_path):
     monkeypatch.setattr(serialized_names, "find_names", lambda: places)
     monkeypatch.setattr(serialized_names, "SNAPSHOT", tmp_path / "names.txt")
     serialized_names.SNAPSHOT.touch()
-    serialized_names.update_snapshot(["acme_manager.server.services.private_ca.declarations.CrlAddition"])
+    serialized_names.update_snapshot(["acme_manager.server.services.features.private_ca.declarations.CrlAddition"])
     assert "record ca_expiry crl_scope pem" in read_snapshot()
 
 

@@ -24,7 +24,7 @@ from acme_manager.domain.renewal.plan import (
     plan_renewal,
 )
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
-from acme_manager.server.services.private_ca import builtin_ca, publication, signing_ca
+from acme_manager.server.services.features.private_ca import builtin_ca, publication, signing_ca
 
 DOCS = Path(__file__).parents[3] / "docs"
 DAY = timedelta(days=1)

@@ -22,7 +22,7 @@ from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
-from acme_manager.server.services.certificates.queued_requests import QueuedRequest
+from acme_manager.server.services.features.approvals.queued_requests import QueuedRequest
 
 
 class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):

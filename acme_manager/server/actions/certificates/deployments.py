@@ -19,7 +19,6 @@ from acme_manager.domain.health.status import Status, describe_client_copy, desc
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.endpoints import is_visible_deployment
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import CatalogueEntry
 from acme_manager.server.services.deployments.collector import Place
 from acme_manager.server.services.deployments.entries import (
     build_host_deployment,
@@ -27,6 +26,7 @@ from acme_manager.server.services.deployments.entries import (
 from acme_manager.server.services.hosts.status.catalogue import get_deployment_sort_key
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment
 from acme_manager.server.services.hosts.status.row import HostRow
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 
 _BEFORE_HOSTS = 0
 _AMONG_HOSTS = 1

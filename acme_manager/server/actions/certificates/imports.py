@@ -11,8 +11,8 @@ from acme_manager.server.actions.access.owners import check_new_owner
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
-from acme_manager.server.services.imports.importer import ImportResult
-from acme_manager.server.services.imports.uploads import UploadedFile
+from acme_manager.server.services.features.imports.importer import ImportResult
+from acme_manager.server.services.features.imports.uploads import UploadedFile
 
 
 def require_import_scope(viewer: Viewer, owner: str) -> None:

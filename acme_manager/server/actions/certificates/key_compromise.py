@@ -19,7 +19,7 @@ from acme_manager.server.http_server.requests.request import (
     current_services,
     describe_operation_creator,
 )
-from acme_manager.server.services.bulk_operations.preview import check_tokens_to_revoke
+from acme_manager.server.services.features.bulk_operations.preview import check_tokens_to_revoke
 from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 
 _NON_PERMANENT_REASONS = frozenset({RevocationReason.certificateHold, RevocationReason.removeFromCRL})

@@ -12,8 +12,8 @@ from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose, list_role_purposes, read_role
 from acme_manager.server.services.issuers.private_ca_roles import DEFAULT_ROLE_DAYS, find_builtin_max_days
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose, list_role_purposes, read_role
 
 _SECONDS_PER_DAY = 86400
 

@@ -19,12 +19,12 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import get_effective_challenge
 from acme_manager.server.actions.certificates.duplicates import find_same_certificate
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import CatalogueQuery
 from acme_manager.server.services.certificates.choices import IssuerChoice, RequestFormChoices
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose, read_role_purposes
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from acme_manager.server.services.preflight.check import DnsFaults
 from acme_manager.server.services.preflight.request import PreflightRequest
 from acme_manager.server.services.preflight.validation import preparse_large_san_and_csr
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose, read_role_purposes
 
 _INTERNAL_SUFFIXES = (
     ".corp",

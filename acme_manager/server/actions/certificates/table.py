@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.keys import format_exported_fingerprint
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.downloads import make_csv_download
-from acme_manager.server.services.catalogue.views import CatalogueEntry
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 
 CellGetter = Callable[[CatalogueEntry], Any]
 

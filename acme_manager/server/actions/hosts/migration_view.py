@@ -11,7 +11,7 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.hosts.migration import MigrationState, OrderState, ProposedCertificate, SwitchOutcome
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.migrations.record import Migration
+from acme_manager.server.services.features.migrations.record import Migration
 
 _STATUS_LABELS = {
     OrderState.NOT_ORDERED: "Waiting for the host",

@@ -31,14 +31,14 @@ from acme_manager.server.services.access.invitations import (
     LEAKED_INSTALL_COMMAND_ADVICE,
 )
 from acme_manager.server.services.certificates.choices import RequestFormChoices
-from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
-from acme_manager.server.services.migrations.record import Migration, Selection
-from acme_manager.server.services.migrations.store import (
+from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.store import (
     CONFIRMATION_LIFETIME,
     PROPOSAL_LIFETIME,
     UNKNOWN_MIGRATION_MESSAGE,
 )
-from acme_manager.server.services.migrations.validation import normalize_proposal, parse_given_names
+from acme_manager.server.services.features.migrations.validation import normalize_proposal, parse_given_names
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 
 _MAX_CONCURRENT_PLANS = 32
 

@@ -15,7 +15,7 @@ from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.http_server.responses.downloads import make_csv_download
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.reports.compliance import ComplianceReport, get_discovered_key_type
+from acme_manager.server.services.monitoring.reports.compliance import ComplianceReport, get_discovered_key_type
 
 _COMPONENT_TYPE = "cryptographic-asset"
 _SECURITY_BITS = {

@@ -12,9 +12,9 @@ from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.downloads import make_csv_download
-from acme_manager.server.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES
-from acme_manager.server.services.catalogue.views import CryptoInventory
-from acme_manager.server.services.reports.weaknesses import count_weaknesses
+from acme_manager.server.services.monitoring.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES
+from acme_manager.server.services.monitoring.catalogue.views import CryptoInventory
+from acme_manager.server.services.monitoring.reports.weaknesses import count_weaknesses
 
 # A lifetime class excludes the shorter classes, so its label has both bounds.
 _LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES} | {

@@ -27,10 +27,10 @@ from acme_manager.server.actions.discovery import get_discovery_badge
 from acme_manager.server.actions.schemas import format_optional_time
 from acme_manager.server.actions.search.results import SearchHit
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import CatalogueEntry
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificate
-from acme_manager.server.services.discovery.inventory import DiscoveryEntry
-from acme_manager.server.services.search.versions import VersionMatch
+from acme_manager.server.services.features.discovery.inventory import DiscoveryEntry
+from acme_manager.server.services.features.search.versions import VersionMatch
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 
 _MAX_LISTED_HOSTS = 20
 

@@ -30,8 +30,8 @@ from acme_manager.server.actions.search.certificate_hits import (
 )
 from acme_manager.server.actions.search.results import SearchHit, SearchHitGroup, SearchKind
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.search.storage_index import SearchCoverage
-from acme_manager.server.services.search.versions import VersionMatch
+from acme_manager.server.services.features.search.storage_index import SearchCoverage
+from acme_manager.server.services.features.search.versions import VersionMatch
 
 _AUDIT_SUBJECT = "Audit log entries"
 

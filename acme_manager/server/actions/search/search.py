@@ -23,8 +23,8 @@ from acme_manager.server.actions.search.results import (
     SearchOutcome,
 )
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import correct_search_typos
-from acme_manager.server.services.search.storage_index import SearchCoverage
+from acme_manager.server.services.features.search.storage_index import SearchCoverage
+from acme_manager.server.services.monitoring.catalogue.views import correct_search_typos
 
 _MAX_QUERY_CHARACTERS = 300  # enough for the longest DNS name in a URL
 

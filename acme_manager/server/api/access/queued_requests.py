@@ -31,7 +31,7 @@ from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.certificates.queued_requests import QueuedRequest
+from acme_manager.server.services.features.approvals.queued_requests import QueuedRequest
 
 routes = Blueprint("queued_requests", __name__, url_prefix="/api/v1/approvals/queued")
 

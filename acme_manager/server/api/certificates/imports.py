@@ -27,8 +27,8 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
+from acme_manager.server.services.features.imports.uploads import UploadedFile
 from acme_manager.server.services.impact.model import Impact
-from acme_manager.server.services.imports.uploads import UploadedFile
 
 routes = Blueprint("imported_certificates", __name__, url_prefix="/api/v1")
 

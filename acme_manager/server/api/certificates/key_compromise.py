@@ -39,7 +39,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.bulk_operations.preview import KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.preview import KeyReaderToken
 from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 from acme_manager.server.services.impact.model import Impact
 

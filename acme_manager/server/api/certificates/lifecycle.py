@@ -98,8 +98,8 @@ from acme_manager.server.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
+from acme_manager.server.services.features.imports.orders import CsrStillPending
 from acme_manager.server.services.impact.model import Impact
-from acme_manager.server.services.imports.orders import CsrStillPending
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 

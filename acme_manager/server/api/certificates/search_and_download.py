@@ -80,9 +80,9 @@ from acme_manager.server.http_server.requests.query import (
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
-from acme_manager.server.services.catalogue.row import SORT_KEYS, WEAKNESSES, CatalogueRow
-from acme_manager.server.services.catalogue.views import CatalogueEntry, CatalogueQuery
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
+from acme_manager.server.services.monitoring.catalogue.row import SORT_KEYS, WEAKNESSES, CatalogueRow
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry, CatalogueQuery
 
 routes = Blueprint("certificate_search", __name__, url_prefix="/api/v1/certificates")
 

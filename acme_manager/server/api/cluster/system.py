@@ -18,8 +18,12 @@ from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_chunked_response, json_response
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
-from acme_manager.server.services.alerts.health.forecasts import build_forecast
-from acme_manager.server.services.catalogue.certificate_metrics import MetricFamily, Series, build_health_series
+from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast
+from acme_manager.server.services.monitoring.catalogue.certificate_metrics import (
+    MetricFamily,
+    Series,
+    build_health_series,
+)
 from acme_manager.server.services.node_checks.rollout import is_rollout_exempt_from_isolation
 from acme_manager.server.services.runtime.readiness import HealthResults
 

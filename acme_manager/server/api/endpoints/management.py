@@ -46,7 +46,7 @@ from acme_manager.server.http_server.requests.query import SearchParameter, desc
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.endpoints.lan_names import LanName
+from acme_manager.server.services.features.endpoints.lan_names import LanName
 
 routes = Blueprint("endpoints", __name__, url_prefix="/api/v1/endpoints")
 

@@ -44,10 +44,10 @@ from acme_manager.server.http_server.requests.auth import has_bearer_authorizati
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
+from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.rights import require_confirmer
+from acme_manager.server.services.features.migrations.store import UNKNOWN_MIGRATION_MESSAGE
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
-from acme_manager.server.services.migrations.record import Migration, Selection
-from acme_manager.server.services.migrations.rights import require_confirmer
-from acme_manager.server.services.migrations.store import UNKNOWN_MIGRATION_MESSAGE
 
 routes = Blueprint("migrating_agents", __name__, url_prefix="/api/v1/invitation/migration")
 

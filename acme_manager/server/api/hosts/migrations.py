@@ -29,7 +29,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.migrations.record import Migration
+from acme_manager.server.services.features.migrations.record import Migration
 
 routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 

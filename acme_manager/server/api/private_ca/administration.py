@@ -37,7 +37,7 @@ from acme_manager.server.http_server.requests.auth import (
 from acme_manager.server.http_server.requests.bodies import read_json_body, read_request_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.private_ca.administration import Revoked, parse_serial
+from acme_manager.server.services.features.private_ca.administration import Revoked, parse_serial
 
 routes = Blueprint("private_ca", __name__, url_prefix="/api/v1/issuers")
 

@@ -70,8 +70,8 @@ from acme_manager.server.services.backup.restore_record import (
 )
 from acme_manager.server.services.backup.revoked_credentials import REVOKED_CREDENTIALS, revoke_restored_credentials
 from acme_manager.server.services.collections.stored import StoredCollection
-from acme_manager.server.services.private_ca.declarations import REVOKED_CERTIFICATES
-from acme_manager.server.services.private_ca.offline_changes import (
+from acme_manager.server.services.features.private_ca.declarations import REVOKED_CERTIFICATES
+from acme_manager.server.services.features.private_ca.offline_changes import (
     announce_offline_change,
 )
 from acme_manager.server.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command

@@ -42,7 +42,7 @@ from acme_manager.server.services.audit.outbox import (
     AuditedCommand,
     audit_command,
 )
-from acme_manager.server.services.private_ca.offline_changes import (
+from acme_manager.server.services.features.private_ca.offline_changes import (
     RootRotation,
     create_intermediate_csr,
     import_from_offline_root,

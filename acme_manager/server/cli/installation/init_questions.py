@@ -53,7 +53,7 @@ _MAX_VARIABLE_PROMPTS = 9  # with more variables, the user first selects which t
 
 CA_DIRECTORY_URLS = {name: ca.ca_dir_url for name, ca in KNOWN_CAS.items()}
 _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
-"""The names of the private CA's issuers, by role (services/private_ca/builtin_ca.py)."""
+"""The names of the private CA's issuers, by role (services/features/private_ca/builtin_ca.py)."""
 _LEGACY_PRIVATE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with --house-ca
 CA_URLS_REQUIRING_EAB = frozenset(ca.ca_dir_url for ca in KNOWN_CAS.values() if ca.requires_eab)
 """The CAs known to require External Account Binding. Used when the CA is not contacted."""

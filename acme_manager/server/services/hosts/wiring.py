@@ -15,8 +15,8 @@ from acme_manager.common.build import AgentPackageRepository
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
-from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
-from acme_manager.server.services.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.features.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration

@@ -33,7 +33,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.certificates.queued_requests import QueuedRequest
+from acme_manager.server.services.features.approvals.queued_requests import QueuedRequest
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.page import redirect_to, render_page, wants_json

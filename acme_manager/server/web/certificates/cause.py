@@ -14,8 +14,8 @@ from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import build_reader
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.alerts.health.obstacles import HIDDEN_KEY
-from acme_manager.server.services.catalogue.views import CatalogueEntry
+from acme_manager.server.services.monitoring.alerts.health.obstacles import HIDDEN_KEY
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 
 
 class RenewalCause(msgspec.Struct, frozen=True, kw_only=True):

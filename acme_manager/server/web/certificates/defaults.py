@@ -5,8 +5,8 @@ from __future__ import annotations
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.request_defaults import IssuersByPurpose
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.views import CatalogueQuery
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from acme_manager.server.web.rendering.forms import Form
 
 

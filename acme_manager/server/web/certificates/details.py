@@ -61,13 +61,13 @@ from acme_manager.server.http_server.requests.query import list_sent_parameters,
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.activity.attempts import RUNNING
-from acme_manager.server.services.alerts.fixes.certificate_cause import diagnose_certificate
-from acme_manager.server.services.alerts.fixes.certificate_fix import CertificateFixes
-from acme_manager.server.services.alerts.grouping import CertificateCase
-from acme_manager.server.services.catalogue.views import CatalogueEntry
 from acme_manager.server.services.certificate_store.versions import distinct_valid_versions
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
 from acme_manager.server.services.impact.model import ImpactAction
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_cause import diagnose_certificate
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 from acme_manager.server.web.access.approvals import build_approval_rows_for_queued_request
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.alerts import find_cause_action

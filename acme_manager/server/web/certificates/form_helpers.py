@@ -46,8 +46,8 @@ from acme_manager.server.http_server.requests.bodies import decode_json_body
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.problems import build_problem_response
 from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
 from acme_manager.server.services.issuers.private_ca_roles import ROLES
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose
 from acme_manager.server.web.rendering.forms import Form
 from acme_manager.server.web.rendering.page import (
     format_error_for_template,

@@ -61,11 +61,11 @@ from acme_manager.server.services.certificate_store.archive import (
     compute_deletion_id,
 )
 from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
 from acme_manager.server.services.hosts.access.inspector import HostToken
 from acme_manager.server.services.hosts.status.queries import DeploymentPage
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.services.preflight.validation import preparse_large_san_and_csr
-from acme_manager.server.services.private_ca.purposes import CertificatePurpose
 from acme_manager.server.web.access.approvals import parse_approval_purpose, queue_for_approval
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.server.web.certificates.defaults import (

@@ -14,9 +14,9 @@ from acme_manager.server.actions.certificates import imports
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.actions.certificates.request_defaults import complete_update
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.imports.automation import build_order_params
-from acme_manager.server.services.imports.review import ImportNotConfirmed
-from acme_manager.server.services.imports.uploads import UploadedFile
+from acme_manager.server.services.features.imports.automation import build_order_params
+from acme_manager.server.services.features.imports.review import ImportNotConfirmed
+from acme_manager.server.services.features.imports.uploads import UploadedFile
 from acme_manager.server.web.access.form_owner import get_owner_choices, parse_form_owner
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.certificates.form_helpers import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from acme_manager.domain.times import format_utc_time_with_month_name
-from acme_manager.server.services.catalogue.views import CertificateTimeline
+from acme_manager.server.services.monitoring.catalogue.views import CertificateTimeline
 
 TIMELINE_LENGTH = 1000  # the same for every lifetime, so that renewal windows can be compared
 _TIMELINE_STATE_DESCRIPTIONS = {

@@ -13,7 +13,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import can_move_from_issuer
 from acme_manager.server.actions.certificates.copies import can_download_csr_copy
 from acme_manager.server.actions.certificates.private_keys import explain_unavailable_key
-from acme_manager.server.services.catalogue.views import CatalogueEntry
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
 
 
 class PermittedActions(msgspec.Struct, frozen=True, kw_only=True):

@@ -40,8 +40,13 @@ from acme_manager.server.http_server.requests.query import (
 )
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import stream_encoded_json_list
-from acme_manager.server.services.catalogue.row import AUTOMATION_LEVELS, FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
-from acme_manager.server.services.catalogue.views import CatalogueQuery, FilterFacets
+from acme_manager.server.services.monitoring.catalogue.row import (
+    AUTOMATION_LEVELS,
+    FILTER_PROPERTIES,
+    SORT_KEYS,
+    WEAKNESSES,
+)
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery, FilterFacets
 from acme_manager.server.web.access.approvals import list_queued_request_rows
 from acme_manager.server.web.access.login import set_cookie
 from acme_manager.server.web.access.viewer import get_current_viewer

@@ -22,7 +22,7 @@ from acme_manager.server.actions.lan_names import list_unconfirmed_certificates
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.migrations.record import Migration
+from acme_manager.server.services.features.migrations.record import Migration
 from acme_manager.server.web.access.viewer import reauthenticate_viewer
 from acme_manager.server.web.rendering.forms import Form, form_page, read_authenticated_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page

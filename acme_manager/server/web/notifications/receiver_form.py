@@ -17,7 +17,7 @@ from acme_manager.domain.text.validation_errors import ValidationErrorCollector
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.server.actions.notifications import ReceiverParams
 from acme_manager.server.notifiers.send import SIGNING_SECRET_PREFIX
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from acme_manager.server.web.rendering.forms import Form
 
 TYPE_LABELS: Mapping[ReceiverType, str] = {

@@ -22,7 +22,7 @@ from acme_manager.server.actions.notifications import (
 from acme_manager.server.http_server.forwarding.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.activity.notification_attempts import NotificationAttempt
-from acme_manager.server.services.notifications.stored_receiver import RECEIVER_NAME, StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import RECEIVER_NAME, StoredReceiver
 from acme_manager.server.web.access.viewer import require_admin_or_auditor
 from acme_manager.server.web.notifications.receiver_form import (
     TYPE_LABELS,

@@ -49,19 +49,19 @@ from acme_manager.server.actions.silences import (
 )
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.alerts.grouping import (
+from acme_manager.server.services.hosts.status.evaluator import HostState
+from acme_manager.server.services.installation_size import LARGE_FROM_CERTIFICATES
+from acme_manager.server.services.limits.ca_budgets import IssuerBudget
+from acme_manager.server.services.monitoring.alerts.grouping import (
     CertificateCase,
 )
-from acme_manager.server.services.alerts.rules.certificate_alerts import get_certificate_group
-from acme_manager.server.services.catalogue.views import (
+from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import get_certificate_group
+from acme_manager.server.services.monitoring.catalogue.views import (
     CatalogueEntry,
     CatalogueQuery,
     DashboardOverview,
     IssuanceAttemptEntry,
 )
-from acme_manager.server.services.hosts.status.evaluator import HostState
-from acme_manager.server.services.installation_size import LARGE_FROM_CERTIFICATES
-from acme_manager.server.services.limits.ca_budgets import IssuerBudget
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.server.web.certificates.form_helpers import parse_certificate_id

@@ -14,7 +14,7 @@ import msgspec
 
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.server.services.catalogue.expiry import WEEK, ExpirySummary, ExpiryWeek
+from acme_manager.server.services.monitoring.catalogue.expiry import WEEK, ExpirySummary, ExpiryWeek
 from acme_manager.server.web.rendering.filters import format_count
 
 PLOT_HEIGHT = 180

@@ -21,7 +21,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339
 from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.row import CatalogueRow
+from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.page import redirect_to
 

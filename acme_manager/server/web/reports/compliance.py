@@ -13,8 +13,8 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.server.actions.discovery import VERDICT_BADGES
 from acme_manager.server.actions.reports.compliance import make_compliance_csv, make_cyclonedx_download
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.row import AUTOMATION_LEVELS
-from acme_manager.server.services.reports.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
+from acme_manager.server.services.monitoring.catalogue.row import AUTOMATION_LEVELS
+from acme_manager.server.services.monitoring.reports.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
 from acme_manager.server.web.access.viewer import require_admin_or_auditor
 from acme_manager.server.web.rendering.page import render_page
 

@@ -14,7 +14,7 @@ from acme_manager.server.actions.reports.inventory import (
     make_inventory_csv,
 )
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.catalogue.row import WEAKNESSES
+from acme_manager.server.services.monitoring.catalogue.row import WEAKNESSES
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.features import get_features_in_use
 from acme_manager.server.web.rendering.page import render_page_or_json

@@ -353,7 +353,7 @@ async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_misty
 
 
 async def test_search_says_what_it_found_and_what_it_could_not_search(monkeypatch):
-    monkeypatch.setattr("acme_manager.server.services.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
+    monkeypatch.setattr("acme_manager.server.services.features.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
     async with open_cli() as cli:
         (current,) = [
             result for result in (await cli.json(f"search {DOMAIN}"))["results"] if result["kind"] == "current"

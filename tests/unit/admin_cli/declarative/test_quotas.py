@@ -65,7 +65,7 @@ async def test_transfers_free_and_take_quota():
 
 
 async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
-    monkeypatch.setattr("acme_manager.server.services.endpoints.store.MAX_ENDPOINTS_PER_OWNER", 1)
+    monkeypatch.setattr("acme_manager.server.services.features.endpoints.store.MAX_ENDPOINTS_PER_OWNER", 1)
     async with open_cli() as cli:
         for address in ("old.shop.example", "new.shop.example"):
             text = json.dumps({"version": 1, "endpoints": [{"owner": "shop", "address": address, "agent": "web1"}]})

@@ -30,8 +30,8 @@ from tests.fakes.offline_ca import sign_csr
 from tests.unit.agent.destinations.devices import Device, program_in
 from tests.unit.agent.harness import Host, Server, host
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server
-from tests.unit.server.services.endpoints.monitoring import LOOPBACK_CONFIG
-from tests.unit.server.services.imports.buyer import open_buyer
+from tests.unit.server.services.features.endpoints.monitoring import LOOPBACK_CONFIG
+from tests.unit.server.services.features.imports.buyer import open_buyer
 
 pytestmark = pytest.mark.exhaustive
 
@@ -97,7 +97,7 @@ def public_ca(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Server, "_issue", issue_with_chain)
     monkeypatch.setattr("acme_manager.agent.trust.trust_store.read_system_roots", lambda: ROOTS)
-    monkeypatch.setattr("acme_manager.server.services.endpoints.trust.read_system_roots", lambda: ROOTS)
+    monkeypatch.setattr("acme_manager.server.services.features.endpoints.trust.read_system_roots", lambda: ROOTS)
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from acme_manager.domain.certificates.verdict import Verdict
 from acme_manager.domain.endpoints.certificate_rules import ServedChain, find_certificate_problems
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import ROOT, sign_csr
-from tests.unit.server.services.imports.buyer import OWN_CSR
+from tests.unit.server.services.features.imports.buyer import OWN_CSR
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 

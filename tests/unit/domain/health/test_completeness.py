@@ -10,7 +10,7 @@ from pathlib import Path
 from acme_manager.domain.health import condition_rules
 from acme_manager.domain.health.condition import ConditionCode, ConditionInputs
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
-from acme_manager.server.services.catalogue import catalogue
+from acme_manager.server.services.monitoring.catalogue import catalogue
 
 REFERENCE_PAGE = Path(__file__).parents[4] / "docs/reference/health-reasons.md"
 CONDITIONS_WITHOUT_REASON = {

@@ -22,7 +22,7 @@ from acme_manager.domain.health.condition import (
 from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod, compute_acme_client_overdue_time
-from acme_manager.server.services.catalogue.views import build_timeline
+from acme_manager.server.services.monitoring.catalogue.views import build_timeline
 
 DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)

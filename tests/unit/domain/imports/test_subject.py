@@ -7,7 +7,7 @@ from cryptography import x509
 
 from acme_manager.domain.imports.subject import parse_subject
 from tests.support.expected_errors import raises_invalid_field
-from tests.unit.server.services.imports.buyer import OWN_KEY
+from tests.unit.server.services.features.imports.buyer import OWN_KEY
 
 
 @pytest.mark.parametrize(

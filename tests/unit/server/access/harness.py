@@ -50,10 +50,10 @@ from acme_manager.server.services.access.install_commands import InstallCommandC
 from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.backup.backup import track_backup_outcome
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
+from acme_manager.server.services.features.imports.uploads import UploadedFile
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
-from acme_manager.server.services.imports.uploads import UploadedFile
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 from acme_manager.server.web.access.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa

@@ -17,7 +17,7 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.access.harness import (
     DOMAIN,
@@ -29,8 +29,8 @@ from tests.unit.server.access.harness import (
     given_restore,
 )
 from tests.unit.server.access.principals import Principal
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 
 async def send(

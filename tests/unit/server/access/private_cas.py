@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority
+from acme_manager.server.services.features.private_ca.administration import Revoked
+from acme_manager.server.services.features.private_ca.publication import PublishedCaState
 from acme_manager.server.services.impact.model import build_impact
-from acme_manager.server.services.private_ca.administration import Revoked
-from acme_manager.server.services.private_ca.publication import PublishedCaState
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.services.harness import NOW
 

@@ -19,8 +19,8 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import entries, open_audited
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.server.services.harness import ALICE, certificate_params
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
 

@@ -16,12 +16,12 @@ import pytest
 from acme_manager.server.http_server.openapi import build_openapi_document
 from acme_manager.server.http_server.responses import list_snapshots
 from acme_manager.server.http_server.responses.page_cursor import PageCursor, encode_cursor
-from acme_manager.server.services.catalogue.row import SORT_KEYS
+from acme_manager.server.services.monitoring.catalogue.row import SORT_KEYS
 from acme_manager.server.web.rendering import paging as web_paging
 from tests.unit.server.access import paged_rows as rows
 from tests.unit.server.access.harness import DOMAIN, HOST, Scene, open_scene
 from tests.unit.server.access.principals import Principal
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 pytestmark = pytest.mark.exhaustive
 

@@ -10,7 +10,7 @@ import pytest
 from acme_manager.domain.access.holder import TokenHolder
 from acme_manager.domain.access.token import decode_bearer_token, token_from_json
 from tests.unit.server.access.credential_model import bearer_headers
-from tests.unit.server.services.endpoints.monitoring import SHOP, issue_chain, open_monitor
+from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain, open_monitor
 
 CERTIFICATE = {"name": "shop", "domain": SHOP, "issuer": "test"}
 RESULT = {"addresses": [{"address": "127.0.0.1", "chain": issue_chain()}]}

@@ -18,8 +18,8 @@ from acme_manager.server.issuance.jws import AccountKey
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client
 from tests.unit.server.acme_server.helpers import ADMIN, entries, open_audited, problem_type
 from tests.unit.server.api.harness import Api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import administrator
 
 

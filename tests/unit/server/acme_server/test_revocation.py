@@ -43,8 +43,8 @@ from tests.unit.server.acme_server.helpers import (
     replace_all,
     revoke,
 )
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 
 WWW = "www.example.com"
 

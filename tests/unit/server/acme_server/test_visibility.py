@@ -10,7 +10,7 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.server.services.catalogue.views import CatalogueQuery
+from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client, open_acme_test_server
 from tests.unit.server.acme_server.helpers import Program
 from tests.unit.server.services.harness import MovableClock

@@ -11,7 +11,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from tests.unit.domain.discovery.samples import LEAF, make_certificate, pem
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.endpoints.monitoring import issue_chain, open_monitor
+from tests.unit.server.services.features.endpoints.monitoring import issue_chain, open_monitor
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.web.browser import administrator
 

@@ -40,8 +40,8 @@ from acme_manager.server.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.harness import ADMIN, Api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, administrator
 from tests.unit.server.web.marked_data import ALICE, open_planted
 

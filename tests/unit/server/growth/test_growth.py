@@ -18,7 +18,7 @@ import structlog
 
 from acme_manager.common.errors import Unavailable
 from acme_manager.domain.limits.sizes import KIB, MAX_BODY_BYTES
-from acme_manager.server.services.notifications.notifier import Notifier
+from acme_manager.server.services.monitoring.notifications.notifier import Notifier
 from acme_manager.server.services.state import access_changes
 from tests.unit.server.growth.counting import clear_function_caches, count_calls, find_longest_step, make_work_countable
 from tests.unit.server.growth.elements import DEFAULT_KINDS, ElementKind

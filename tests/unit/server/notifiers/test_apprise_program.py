@@ -19,7 +19,7 @@ from acme_manager.server.notifiers.apprise_program import (
     create_service,
     is_url_usable,
 )
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver, validate_receiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver, validate_receiver
 
 pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")  # Apprise imports the module
 

@@ -33,11 +33,11 @@ from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.activity.counters import CertificateEventCounter
 from acme_manager.server.services.audit.log import AuditLog, AuditMetrics
 from acme_manager.server.services.audit.subjects import AuditSubjects
-from acme_manager.server.services.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.synchronizer import CollectionDeps
+from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.issuers.issuers import ConfiguredIssuer, IssuerRegistry

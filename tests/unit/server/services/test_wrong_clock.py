@@ -20,9 +20,9 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.server.acme_server.helpers import open_audited
 from tests.unit.server.services.access.tokens.cleaner import make_token_cleaner
 from tests.unit.server.services.audit.sample_entries import plant_entry
-from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.certificates.cleanup.harness import open_cleaning, secret
 from tests.unit.server.services.certificates.cleanup.samples import build_sample_storage
+from tests.unit.server.services.features.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import (
     ALICE,
     NOW,
@@ -32,7 +32,7 @@ from tests.unit.server.services.harness import (
     open_harness,
     token_params,
 )
-from tests.unit.server.services.notifications.harness import make_dispatcher, scene
+from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
 from tests.unit.server.services.orders.leftover_records import LeftoverRecordSite, leave_records
 from tests.unit.server.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, unrevoked
 

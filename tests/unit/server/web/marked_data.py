@@ -32,17 +32,17 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.access.users.store import User, UserRole
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr
+from acme_manager.server.services.features.migrations.record import Migration
 from acme_manager.server.services.hosts.status.evaluator import build_host_alert_key
-from acme_manager.server.services.migrations.record import Migration
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.audit.sample_entries import plant_entry
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW, certificate_params, with_limits
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 _WORD = re.compile(r"zq[a-z]+")
 _RANDOM = re.compile(r"-----BEGIN .+?-----END|^set-cookie: [^;]+", re.DOTALL | re.MULTILINE | re.IGNORECASE)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from tests.unit.server.api.harness import Api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 
 async def fill_small_installation(api: Api) -> None:

@@ -16,8 +16,8 @@ from acme_manager.server.services.settings import Settings
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import Follower
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 

@@ -18,8 +18,8 @@ from tests.fakes.plugins import plugin
 from tests.unit.server.api.audit.helpers import open_audited
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.socket_server import Follower, Recorder, serving
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, NOW
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 SECRET = "planted-value"

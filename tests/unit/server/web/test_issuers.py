@@ -16,9 +16,9 @@ from acme_manager.server.web.private_ca import find_required_root
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.access.private_cas import RecordingPrivateCas
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import with_limits
 from tests.unit.server.services.limits.nodes import record_issuance
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Element, Page, administrator, owner
 
 

@@ -8,8 +8,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
 

@@ -12,7 +12,7 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.serials import normalize_serial
-from acme_manager.server.services.discovery.expiry import DiscoveredExpiryMonitor
+from acme_manager.server.services.features.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.index import HostIndex

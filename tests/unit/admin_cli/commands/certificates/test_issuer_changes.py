@@ -10,7 +10,7 @@ from acme_manager.domain.versions import check
 from acme_manager.domain.versions.model import Flaw, FlawKind, Hold
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 
 
 @pytest.mark.exhaustive

@@ -16,9 +16,9 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.server.services.alerts.rules import recovery
+from acme_manager.server.services.monitoring.alerts.rules import recovery
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test"
 MX = CertificateId("shop", name="mx")

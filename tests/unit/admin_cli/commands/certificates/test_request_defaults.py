@@ -24,8 +24,8 @@ from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.issuers.issuer_settings import send
 from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.server.services.harness import certificate_params
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.server.web.browser import administrator
 
 

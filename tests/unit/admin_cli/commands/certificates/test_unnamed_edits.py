@@ -19,8 +19,8 @@ from tests.support.expected_errors import raises_invalid_field
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.server.services.orders.fallback_ca import second_ca
 from tests.unit.server.web.browser import administrator
 

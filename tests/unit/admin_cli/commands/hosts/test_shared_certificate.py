@@ -10,7 +10,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.admin_cli.cli import ADMIN, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.server.services.certificates.helpers import csr_for
-from tests.unit.server.services.imports.buyer import OWN_CSR, OWN_KEY
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 
 REQUEST = "certificate request --owner web --issuer test"
 

@@ -10,7 +10,7 @@ from acme_manager.common.errors import Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.guarded import GuardedStorage
 from acme_manager.server.services.audit.context import get_current_change
-from acme_manager.server.services.notifications.notifier import Notifier
+from acme_manager.server.services.monitoring.notifications.notifier import Notifier
 from tests.unit.server.growth.filled_node import OWNER, open_filled_node
 from tests.unit.server.services.harness import token_params
 

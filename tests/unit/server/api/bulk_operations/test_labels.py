@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.common.errors import StorageDenied
-from acme_manager.server.services.bulk_operations import metadata_changes
+from acme_manager.server.services.features.bulk_operations import metadata_changes
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params

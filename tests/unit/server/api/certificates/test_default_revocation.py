@@ -18,7 +18,7 @@ from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.socket_server import open_server
-from tests.unit.server.services.imports.buyer import Buyer, open_buyer
+from tests.unit.server.services.features.imports.buyer import Buyer, open_buyer
 
 COMMON = CommonConfig(revoke_by_default=True)
 REQUEST = {"name": "web", "issuer": "test", "domain": "example.com"}

@@ -5,8 +5,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
 from tests.fakes.dns import MemoryLookup
+from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, Buyer, open_buyer
 from tests.unit.server.services.harness import ALICE, certificate_params
-from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, Buyer, open_buyer
 
 CHECK = "certificate/renew/check"
 

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("patient_search")
 
 @pytest.fixture
 def patient_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.server.services.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
+    monkeypatch.setattr("acme_manager.server.services.features.search.storage_index._STEP_TIMEOUT_SECONDS", 120)
 
 
 def sha256(leaf: x509.Certificate) -> str:

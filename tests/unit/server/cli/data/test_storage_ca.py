@@ -18,7 +18,7 @@ from acme_manager.domain.private_ca.builtin import (
 )
 from acme_manager.server.cli.data import storage_ca
 from acme_manager.server.cli.data.storage_flags import CaImportFlags
-from acme_manager.server.services.private_ca.records import PrivateCaRecords
+from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from tests.fakes.hierarchy import Authority, make_ca, to_pem
 from tests.unit.server.services.harness import NOW, open_harness
 

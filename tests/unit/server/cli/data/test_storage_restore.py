@@ -13,7 +13,7 @@ from acme_manager.server.services.backup.restore_record import open_fence_store
 from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.stored import StoredCollection
-from acme_manager.server.services.private_ca.declarations import REVOKED_CERTIFICATES
+from acme_manager.server.services.features.private_ca.declarations import REVOKED_CERTIFICATES
 from tests.unit.server.services.backup.sample_records import store_sample_records
 from tests.unit.server.services.collections.all_samples import SAMPLES
 from tests.unit.server.services.collections.harness import FaultyStorage

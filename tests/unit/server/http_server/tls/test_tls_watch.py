@@ -20,9 +20,9 @@ from tests.support.tls import self_signed
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.http_server.forwarding.helpers import eventually
 from tests.unit.server.http_server.tls.server_certificates import issue_server_certificate
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import Harness, open_harness
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 
 ON = TlsConfig(secret=bytes(32))
 

@@ -7,13 +7,13 @@ import pytest
 from acme_manager.server.acme_server.accounts import ACME_ACCOUNTS
 from acme_manager.server.services.access.api_keys.audit import AUDITED_API_KEYS
 from acme_manager.server.services.access.api_keys.rotation import API_KEY_ROTATIONS
-from acme_manager.server.services.access.approvals.store import APPROVALS
 from acme_manager.server.services.access.offboarding.offboarded_users import OFFBOARDINGS
 from acme_manager.server.services.access.teams.store import TEAMS
 from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS
-from acme_manager.server.services.certificates.queued_requests import QUEUED_REQUESTS
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.services.features.approvals.queued_requests import QUEUED_REQUESTS
+from acme_manager.server.services.features.approvals.store import APPROVALS
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.harness import FixedClock
 

@@ -12,8 +12,8 @@ from acme_manager.server.services.collections.synchronizer import LoadStatus
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.acme_server.harness import csr_for, open_acme_test_server
+from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
-from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 
 
 async def store_damaged_record(harness, path):

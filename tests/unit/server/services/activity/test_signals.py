@@ -19,8 +19,8 @@ from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.support.program import WAIT_TIMEOUT_SECONDS
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, FixedClock
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 
 class Growing(SingleNode):

@@ -8,8 +8,8 @@ import trio.testing
 
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.services.impact.model import ImpactAction
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params, open_harness, token_params
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 
 RECORDS = "certificates/.acme-manager"
 

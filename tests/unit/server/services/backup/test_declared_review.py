@@ -17,7 +17,7 @@ from tests.unit.server.services.backup.helpers import create_backup_bytes, resto
 from tests.unit.server.services.backup.sample_records import store_sample_records
 from tests.unit.server.services.collections.all_samples import SAMPLES
 from tests.unit.server.services.collections.harness import FaultyStorage, Note, Sample, declare_notes
-from tests.unit.server.services.imports.buyer import open_buyer
+from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.web.browser import administrator
 
 

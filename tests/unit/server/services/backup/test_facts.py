@@ -28,7 +28,7 @@ from acme_manager.server.services.leader.token_reconciler import TokenReconciler
 from tests.unit.server.cli.data.backup_commands import create_storage
 from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.server.services.collections.old_data import read_entries, write_old_entries
-from tests.unit.server.services.imports.buyer import open_buyer
+from tests.unit.server.services.features.imports.buyer import open_buyer
 
 
 async def test_paused_key_replacement_still_alerts_the_owner_and_the_administrators():

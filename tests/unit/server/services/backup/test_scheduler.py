@@ -19,12 +19,12 @@ from acme_manager.common.config.model import ApiKey, Flags
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.backup import folders, scheduler
 from acme_manager.server.services.backup.backup import track_backup_outcome
 from acme_manager.server.services.backup.directory import list_backups, name_new_backup
 from acme_manager.server.services.backup.encryption import parse_private_keys
 from acme_manager.server.services.backup.secret_keys import derive_key_file
+from acme_manager.server.services.monitoring.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.settings import Settings
 from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
 from tests.unit.server.api.harness import open_api

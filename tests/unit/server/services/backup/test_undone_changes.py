@@ -13,11 +13,11 @@ from acme_manager.server.services.backup.inventory import (
 )
 from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.catalog import list_declarations
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from tests.unit.server.cli.data.backup_commands import create_storage
 from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.server.services.collections.old_data import read_entries, write_old_entries
-from tests.unit.server.services.imports.buyer import open_buyer
+from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.web.browser import administrator
 
 CA = {"ca_dir_url": "https://stored.test/dir"}

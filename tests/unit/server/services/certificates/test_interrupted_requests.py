@@ -15,6 +15,7 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.certificates.helpers import read_page
 from tests.unit.server.services.certificates.interrupted_requests import finish_requests
+from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.server.services.harness import (
     ALICE,
     FixedClock,
@@ -23,7 +24,6 @@ from tests.unit.server.services.harness import (
     open_harness,
     token_params,
 )
-from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 
 pytestmark = pytest.mark.exhaustive
 

@@ -54,7 +54,7 @@ def test_only_listed_modules_write_without_a_leader() -> None:
         "server/services/backup/backup.py",
         "server/services/backup/facts.py",
         "server/services/backup/restore_record.py",
-        "server/services/private_ca/offline_changes.py",
+        "server/services/features/private_ca/offline_changes.py",
     }
 
 
@@ -88,20 +88,20 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
     readers = find_modules_with("collections.open(") & find_modules_with(".table")
     unchecked = readers - find_modules_with("require_loaded()") - find_modules_with(".is_complete")
     assert unchecked <= {
-        "server/services/alerts/rules/delivery_alerts.py",
-        "server/services/access/approvals/store.py",
+        "server/services/monitoring/alerts/rules/delivery_alerts.py",
+        "server/services/features/approvals/store.py",
         "server/services/hosts/reports/registry.py",
         "server/services/activity/usage_gap.py",
         "server/services/backup/status.py",  # only imports state.tables
         "server/services/certificate_store/versions.py",
         "server/services/certificates/disclosures.py",
         "server/services/certificates/pending_moves.py",
-        "server/services/certificates/queued_requests.py",
+        "server/services/features/approvals/queued_requests.py",
         "server/services/get_started.py",
         "server/services/impact/losses.py",
         "server/services/issuers/dns_status.py",
         "server/services/limits/order_limits.py",
-        "server/services/notifications/silences.py",
+        "server/services/monitoring/notifications/silences.py",
         "server/services/runtime/follow_ups.py",
         "server/services/runtime/identities.py",
     }, "call `require_loaded()` before answering from `table`, or list the module if its callers do"
@@ -150,7 +150,7 @@ def test_only_the_private_ca_decides_itself_when_a_fact_expires() -> None:
         for path in find_modules_with("collections.open(")
         if re.search(r"\.expire\b", (PACKAGE / path).read_text())
     }
-    assert callers == {"server/services/private_ca/records.py"}  # a revocation must first have left the CRL
+    assert callers == {"server/services/features/private_ca/records.py"}  # a revocation must first have left the CRL
 
 
 def test_fields_of_all_entries_are_pinned() -> None:

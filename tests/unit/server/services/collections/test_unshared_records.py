@@ -8,7 +8,7 @@ from acme_manager.domain.certificates.certificate import certificate_to_json, st
 from acme_manager.server.services.certificate_store.archive import DELETED_CERTIFICATES
 from acme_manager.server.services.certificate_store.pending_csrs import PENDING_CSRS
 from acme_manager.server.services.collections.offline import OfflineCollection
-from acme_manager.server.services.private_ca import declarations as ca
+from acme_manager.server.services.features.private_ca import declarations as ca
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
 from tests.unit.server.services.collections.harness import FaultyStorage, Node, Note, declare_notes
 from tests.unit.server.services.collections.samples.certificates import CERTIFICATE, STORED

@@ -16,9 +16,9 @@ from tests.support.servers.mailbox import SECRET, mailbox
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.acme_server.helpers import revoke
 from tests.unit.server.api.harness import ADMIN, Api
-from tests.unit.server.services.endpoints.monitoring import LOOPBACK_CONFIG, Monitor, SimulatedNetwork
+from tests.unit.server.services.features.endpoints.monitoring import LOOPBACK_CONFIG, Monitor, SimulatedNetwork
 from tests.unit.server.services.harness import MovableClock
-from tests.unit.server.services.notifications.harness import Ring, make_dispatcher
+from tests.unit.server.services.monitoring.notifications.harness import Ring, make_dispatcher
 
 DOMAIN = "www.example.com"
 
@@ -93,7 +93,7 @@ async def open_site(**options):
         patch.setattr("acme_manager.common.tls_probe.endpoint.EndpointProber.resolve", network.resolve)
         patch.setattr("acme_manager.common.tls_probe.sampling.fetch_served_certificate", network.fetch)
         patch.setattr(
-            "acme_manager.server.services.endpoints.trust.read_system_roots", lambda: [MEMORY_ROOT.certificate]
+            "acme_manager.server.services.features.endpoints.trust.read_system_roots", lambda: [MEMORY_ROOT.certificate]
         )
         async with mailbox() as box:
             receiver = NotificationReceiver(name="hook", to=box.hook, signing_secret=SECRET)

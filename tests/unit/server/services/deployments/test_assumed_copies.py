@@ -16,7 +16,7 @@ from acme_manager.server.services.activity.fetches import USAGE
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.deployments.site import DOMAIN, AcmeClient, open_site
-from tests.unit.server.services.notifications.harness import Ring
+from tests.unit.server.services.monitoring.notifications.harness import Ring
 from tests.unit.server.web.browser import owner
 
 

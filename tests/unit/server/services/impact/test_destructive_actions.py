@@ -32,7 +32,7 @@ from tests.fakes.dns import MemoryLookup
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, use_memory_dns
-from tests.unit.server.services.bulk_operations.harness import make_runner
+from tests.unit.server.services.features.bulk_operations.harness import make_runner
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, token_params
 
 NAMES = ("www", "mail")

@@ -19,7 +19,7 @@ from acme_manager.common.observability.recent_warnings import recent_warnings
 from acme_manager.common.storage.login import SecretIdValidity
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.visibility import Reader
-from acme_manager.server.services.alerts.system import find_local_problems
+from acme_manager.server.services.monitoring.alerts.system import find_local_problems
 from acme_manager.server.services.node_checks.monitors import (
     ABSENT_MEMBER_GRACE_SECONDS,
     CONFIG_ROLLOUT_GRACE_SECONDS,
@@ -30,9 +30,9 @@ from acme_manager.server.services.node_checks.monitors import (
     check_vault_secret_id_expiry,
 )
 from tests.fakes.single_node import SingleNode
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import NOW, FixedClock, open_harness, settings_with
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 
 
 class Placed(SingleNode):

@@ -21,8 +21,8 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 from tests.fakes.plugins import plugin, plugin_runner
 from tests.fakes.single_node import SingleNode
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import settings_with
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 
 def watch(

@@ -25,8 +25,8 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.issuers.ca_identity import identify_ca
 from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.services.harness import ALICE, open_harness
-from tests.unit.server.services.imports.buyer import open_buyer
 from tests.unit.server.services.orders.fallback_ca import failing
 from tests.unit.server.services.orders.faulty_ca import SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params
 from tests.unit.server.services.renewal.harness import DAY, open_renewing

@@ -17,12 +17,12 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.imports.requests import AutomationParams, ImportOptions
 from acme_manager.domain.request_bodies import RenewParams, RevocationReason
 from acme_manager.server.services.certificate_store.revocation_facts import COMPROMISED_KEYS, NEVER_EXPIRES
-from acme_manager.server.services.imports.uploads import UploadedFile
+from acme_manager.server.services.features.imports.uploads import UploadedFile
 from acme_manager.server.services.orders.changes import build_reissue_request
 from acme_manager.server.services.orders.records import OrderRecord
 from tests.fakes.hierarchy import LEAF_KEY, to_pem
-from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.features.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import ALICE
 from tests.unit.server.services.orders.fallback_ca import failing
 from tests.unit.server.services.orders.faulty_ca import ROOT, SHOP, STAGING_URL, FaultyCa, reconfigure, shop_params

@@ -22,8 +22,8 @@ from acme_manager.server.services.certificate_store.revocation_facts import COMP
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.renewal.crls import CrlRevocationChecker
 from tests.fakes.ca import MemoryCa
-from tests.unit.server.services.bulk_operations.harness import open_operating
 from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.features.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 

@@ -19,10 +19,10 @@ from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.domain.notifications.tracking import track_active_alerts
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.server.services.notifications.dispatcher import NotificationDispatcher
+from acme_manager.server.services.monitoring.notifications.dispatcher import NotificationDispatcher
 from acme_manager.server.services.renewal.ari import moved_window_entries
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import ALICE, certificate_params
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 
 MOVED = 500

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
-from tests.unit.server.services.imports.buyer import open_buyer
-from tests.unit.server.services.notifications.harness import make_dispatcher, scene
+from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
 from tests.unit.server.services.renewal.harness import DAY, open_renewing
 from tests.unit.server.services.renewal.sample_certificate import ID, current_certificate
 

@@ -25,7 +25,7 @@ from acme_manager.domain.certificates.certificate import CertificateId, StoredCe
 from acme_manager.domain.request_bodies import RevocationReason
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.bulk_operations.harness import open_operating
+from tests.unit.server.services.features.bulk_operations.harness import open_operating
 from tests.unit.server.services.harness import ALICE, FixedClock, Harness, certificate_params, open_harness
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -17,7 +17,7 @@ from acme_manager.server.acme_server.server import AcmeServer
 from acme_manager.server.web import acme_server as pages
 from tests.unit.server.acme_server.harness import URL, csr_for, open_acme_test_server
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.web.access.helpers import copyable_texts
 from tests.unit.server.web.browser import Form, administrator, owner
 

@@ -17,8 +17,8 @@ from acme_manager.server.web.access.viewer import SESSION_COOKIE
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.audit.sample_entries import plant_entry
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.helpers import configure
 from tests.unit.server.web.access.isolation import NONEXISTENT_NAMES, dump_response, normalize_response, snapshot
 from tests.unit.server.web.browser import Browser, owner

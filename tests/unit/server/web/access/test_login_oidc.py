@@ -19,8 +19,8 @@ from acme_manager.server.web.access.login import MAX_SEALED_COOKIE_LENGTH
 from tests.fakes.oidc import ISSUER
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.sso import OIDC, OUTSIDE, open_sso_site
 from tests.unit.server.web.browser import Browser, Page
 

@@ -9,8 +9,8 @@ from acme_manager.common.config.model import DnsCredentials, NotificationReceive
 from acme_manager.domain.access.team import Team
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import token_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.sso import BARE, GROUP, OIDC, member, open_sso_site
 from tests.unit.server.web.browser import Form, administrator
 

@@ -9,8 +9,8 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import token_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.helpers import secret_of, status_of
 from tests.unit.server.web.access.sso import GROUP, member
 from tests.unit.server.web.browser import Browser, administrator

@@ -20,8 +20,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
 CERTIFICATE = certificate("www.example", issuer="test", name="web", san="*.xn--mller-kva.example", labels="env=prod")

@@ -8,7 +8,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from tests.fakes.hierarchy import make_ca
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import audited
-from tests.unit.server.services.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
+from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
 from tests.unit.server.web.browser import administrator, owner
 
 

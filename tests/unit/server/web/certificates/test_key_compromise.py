@@ -7,7 +7,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.server.services.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
+from acme_manager.server.services.features.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from acme_manager.server.services.catalogue.views import CertificateTimeline
+from acme_manager.server.services.monitoring.catalogue.views import CertificateTimeline
 from acme_manager.server.web.certificates.lifetime_bar import TIMELINE_LENGTH, CertificateLifetimeBar
 
 ISSUED = datetime(2026, 11, 1, tzinfo=UTC)

@@ -22,10 +22,10 @@ from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.server.api.audit.helpers import open_audited
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import Follower
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params, preflight
 from tests.unit.server.services.limits.nodes import pause_new_orders
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
 EXAMPLE = CertificateId("alice", "test", "example.com")

@@ -11,8 +11,8 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import MovableClock, certificate_params
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.web.browser import administrator, owner
 
 CERTIFICATE = "/api/v1/certificate"

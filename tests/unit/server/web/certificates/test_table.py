@@ -18,8 +18,8 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.text.csv_text import escape_csv_cell
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Page, administrator, owner
 
 MANY = (

@@ -6,7 +6,7 @@ import re
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import administrator, owner
 
 

@@ -16,8 +16,8 @@ from acme_manager.domain.hosts.host_report import (
 from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW, MovableClock
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Form, Page, administrator, owner
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.common.config.model import CommonConfig, NotificationReceiver, SecretSource
-from acme_manager.server.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from tests.support.servers.mailbox import SECRET, mailbox
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Form, administrator
 
 MAIL_URL = "mailtos://acme:PASSWORD@mail.example.com?from=acme@example.com&to=ann@example.com,ben@example.com"

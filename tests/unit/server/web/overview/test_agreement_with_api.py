@@ -10,8 +10,8 @@ from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.issuers.issuer_settings import DNS, send
 from tests.unit.server.services.harness import NOW
-from tests.unit.server.services.notifications.incident import publish_certificate
-from tests.unit.server.services.notifications.site import Site, open_site
+from tests.unit.server.services.monitoring.notifications.incident import publish_certificate
+from tests.unit.server.services.monitoring.notifications.site import Site, open_site
 from tests.unit.server.web.browser import administrator
 
 

@@ -33,10 +33,10 @@ from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.server.api.cluster.forecasts import issued
 from tests.unit.server.api.harness import ADMIN, Api, open_api
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
-from tests.unit.server.services.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.server.services.limits.nodes import pause_new_orders
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 ACME = "urn:ietf:params:acme:error:"

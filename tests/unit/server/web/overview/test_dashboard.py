@@ -28,8 +28,8 @@ from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 from tests.unit.server.web.overview.public_read import enable_public_read
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.server.services.catalogue.expiry import WEEK, ExpirySummary, ExpiryWeek
+from acme_manager.server.services.monitoring.catalogue.expiry import WEEK, ExpirySummary, ExpiryWeek
 from acme_manager.server.web.overview.expiry_chart import MIN_SEGMENT_HEIGHT, PLOT_HEIGHT, ExpiryChart
 from tests.unit.server.services.harness import NOW
 

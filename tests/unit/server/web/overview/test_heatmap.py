@@ -10,8 +10,8 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time
 from acme_manager.server.web.overview.heatmap import HeatmapLayout, encode_heatmap_png
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 BAD, WARN, BUSY, GOOD = range(4)

@@ -13,8 +13,8 @@ from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, open_api
-from tests.unit.server.services.catalogue.harness import certificate
 from tests.unit.server.services.harness import certificate_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Element, Page, administrator, owner
 from tests.unit.server.web.small_installation import fill_small_installation
 

@@ -16,7 +16,7 @@ from acme_manager.server.services.activity.signals import TOPICS
 from acme_manager.server.web.rendering import live
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import SOON, Server, open_server
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
 
 @attrs.define

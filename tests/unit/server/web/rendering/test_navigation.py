@@ -7,7 +7,7 @@ import pytest
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from tests.unit.server.api.harness import ADMIN, open_api
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 from tests.unit.server.web.overview.public_read import enable_public_read
 

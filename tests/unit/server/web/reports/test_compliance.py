@@ -26,7 +26,7 @@ from tests.unit.domain.discovery.samples import BEGIN, LEAF
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.audit.sample_entries import plant_entry
-from tests.unit.server.services.discovery.reports import build_report
+from tests.unit.server.services.features.discovery.reports import build_report
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.server.web.browser import Page, administrator, owner
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.catalogue.harness import certificate
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
 CERTIFICATES = (

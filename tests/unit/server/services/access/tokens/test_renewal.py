@@ -10,11 +10,11 @@ import pytest
 from acme_manager.common.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.domain.access.token import Token, encode_bearer_token, hash_secret, token_to_storage_record
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.alerts.system import Alert
+from acme_manager.server.services.monitoring.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
 from tests.support.expected_errors import raises_invalid_field
-from tests.unit.server.services.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.harness import NOW, Harness, MovableClock, open_harness, token_params
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 
 DAY = timedelta(days=1)
 RENEWABLE = token_params(duration="90d", renewable_for="1y")

@@ -1,6 +1,6 @@
 from acme_manager.domain.access.approval import ApprovalRequest
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.access.approvals.store import APPROVALS
+from acme_manager.server.services.features.approvals.store import APPROVALS
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

@@ -1,5 +1,5 @@
 from acme_manager.domain.discovery.discovered import DiscoveredCertificate
-from acme_manager.server.services.discovery.inventory import OBSERVATIONS
+from acme_manager.server.services.features.discovery.inventory import OBSERVATIONS
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

@@ -1,7 +1,7 @@
 from acme_manager.domain.endpoints.automatic import MonitoredName
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointState
-from acme_manager.server.services.endpoints.registry import ENDPOINT_RESULTS, ENDPOINTS, MONITORED_NAMES
+from acme_manager.server.services.features.endpoints.registry import ENDPOINT_RESULTS, ENDPOINTS, MONITORED_NAMES
 from tests.unit.server.services.collections.harness import Sample
 
 KEYS = ("alice/a", "alice/b", "bob/c")

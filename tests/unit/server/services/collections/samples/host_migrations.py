@@ -1,7 +1,7 @@
 from datetime import timedelta
 
-from acme_manager.server.services.migrations.record import Migration
-from acme_manager.server.services.migrations.store import HOST_MIGRATIONS
+from acme_manager.server.services.features.migrations.record import Migration
+from acme_manager.server.services.features.migrations.store import HOST_MIGRATIONS
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

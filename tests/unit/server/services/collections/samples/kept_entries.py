@@ -7,11 +7,11 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import PENDING_ACME_ACCOUNTS, PendingAccount
 from acme_manager.server.acme_server.clients import ACME_CA_METADATA
 from acme_manager.server.acme_server.records import LastKnownCaMetadata
-from acme_manager.server.services.access.approvals.store import LEGACY_APPROVALS, LegacyApprovalEntry
 from acme_manager.server.services.backup.review_record import HELD_NAMES
 from acme_manager.server.services.certificate_store import revocation_facts
 from acme_manager.server.services.certificates.identity_scan import IDENTITY_REPORTS, IdentityReport
-from acme_manager.server.services.discovery.inventory import IGNORE_RULES
+from acme_manager.server.services.features.approvals.store import LEGACY_APPROVALS, LegacyApprovalEntry
+from acme_manager.server.services.features.discovery.inventory import IGNORE_RULES
 from acme_manager.server.services.get_started import DISMISSED_STEPS
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES, CertificateLoss
 from acme_manager.server.services.issuers import dns_status

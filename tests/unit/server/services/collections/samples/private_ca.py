@@ -1,4 +1,4 @@
-from acme_manager.server.services.private_ca import declarations as ca
+from acme_manager.server.services.features.private_ca import declarations as ca
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

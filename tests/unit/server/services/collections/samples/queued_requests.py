@@ -1,6 +1,6 @@
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.certificates.queued_requests import QUEUED_REQUESTS, QueuedRequest
+from acme_manager.server.services.features.approvals.queued_requests import QUEUED_REQUESTS, QueuedRequest
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

@@ -1,4 +1,4 @@
-from acme_manager.server.services.notifications.stored_receiver import RECEIVERS, StoredReceiver
+from acme_manager.server.services.monitoring.notifications.stored_receiver import RECEIVERS, StoredReceiver
 from tests.unit.server.services.collections.harness import Sample
 
 

@@ -1,7 +1,7 @@
 from datetime import timedelta
 
 from acme_manager.domain.alerts.silence import Silence
-from acme_manager.server.services.notifications.silences import SILENCES
+from acme_manager.server.services.monitoring.notifications.silences import SILENCES
 from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 

@@ -1,0 +1,1 @@
+"""The services behind the ACME server. The protocol itself is in server/acme_server."""

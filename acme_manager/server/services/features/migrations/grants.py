@@ -1,0 +1,218 @@
+"""Gives the host of a migration its certificates, and takes back what the host doesn't use."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome, SwitchResult
+from acme_manager.domain.relations import Relation
+from acme_manager.server.services.access.tokens.service import Tokens
+from acme_manager.server.services.audit.change import record_system_change
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.features.migrations.orders import MigrationOrders
+from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
+from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.features.migrations.validation import clean_host_lines
+from acme_manager.server.services.hosts.access.enrollment import EnrollingHost, HostEnrollment
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.model import DependentKind
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MigrationGrants:
+    """Changes the token of a migration's host. Runs on the leader, and every request can be repeated."""
+
+    deps: NodeDeps
+    store: MigrationStore
+    rights: MigrationRights
+    orders: MigrationOrders
+    enrollment: HostEnrollment
+    tokens: Tokens
+    deletion: DeletionService
+    impact: ImpactAnalyzer
+    audit: AuditLog
+
+    async def grant_issued(self, migration_id: str, host: EnrollingHost) -> tuple[Token, str]:
+        """Let the host read the issued certificates. Return its token, and the bearer value if that is new.
+
+        Raises AccessDenied, Conflict and storage errors.
+        """
+        async with self.store.lock(migration_id) as migration, self.tokens.track_change():
+            certificates = self._list_authorized_certificates(migration)
+            known_token = self.deps.state.tokens.get(migration.token_id)
+            sent_id = host.token.id if host.token else ""
+            if known_token is not None and _is_created_by(migration, known_token):
+                bearer = ""
+                if sent_id != known_token.id:
+                    known_token, bearer = await self._replace_lost_secret(known_token)
+                return await self._extend_token(migration, EnrollingHost(host.name, known_token), certificates), bearer
+            if known_token is not None and sent_id != known_token.id:
+                raise _build_other_token_error(known_token)
+            if host.needs_new_token(migration.owner):
+                return await self._create_token(migration, host, certificates)
+            return await self._extend_token(migration, host, certificates), ""
+
+    def _list_authorized_certificates(self, migration: Migration) -> list[Certificate]:
+        self.rights.get_caller(migration)
+        certificates = {}
+        for selection in migration.selections:
+            certificate = self.rights.find_certificate(migration, selection)
+            if certificate is not None and selection.order is OrderState.ISSUED:
+                self.rights.authorize_key(migration, certificate)
+                certificates[certificate.key] = certificate
+        if not certificates:  # a token without certificates and patterns could read everything
+            raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
+        return list(certificates.values())
+
+    async def _create_token(
+        self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
+    ) -> tuple[Token, str]:
+        origin = migration.creator.origin
+        confirmer = require_confirmer(migration).origin
+        granted_keys = tuple(certificate.key for certificate in certificates if not host.can_read(certificate))
+        new_token = self.enrollment.creating_host_token(host, migration.owner, certificates, origin, migration.id)
+        async with new_token as (token, bearer):
+            if confirmer.creator != origin.creator:  # either person may have run the command
+                await self.tokens.grant_certificates(token.id, certificates, confirmer)
+            await self.store.save(replace(migration, token_id=token.id, granted_keys=granted_keys))
+        return token, bearer
+
+    async def _replace_lost_secret(self, token: Token) -> tuple[Token, str]:
+        """Give a token a new secret, unless a host's report shows that the first secret has arrived."""
+        if self.deps.references.follow(Relation.HOST_REPORTS_WITH_TOKEN).get_keys(token.id):
+            raise _build_other_token_error(token)
+        return await self.tokens.rotate_secret(token.id, origin=token.origin)
+
+    async def _extend_token(
+        self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
+    ) -> Token:
+        assert host.token is not None
+        # The host has had each certificate with a result. If that access is gone, a person has removed it.
+        open_keys = {selection.certificate_key for selection in migration.selections if selection.outcome is None}
+        missing = [
+            certificate
+            for certificate in certificates
+            if certificate.key in open_keys and self.enrollment.needs_grant(host, certificate)
+        ]
+        granted_keys = {*migration.granted_keys, *(certificate.key for certificate in missing)}
+        await self.store.save(replace(migration, token_id=host.token.id, granted_keys=tuple(sorted(granted_keys))))
+        if not missing:
+            return host.token
+        origins = (migration.creator.origin, require_confirmer(migration).origin)
+        return await self.tokens.grant_certificates(host.token.id, missing, *origins)
+
+    async def record_results(
+        self, migration_id: str, results: Sequence[SwitchResult]
+    ) -> tuple[Migration, Token | None]:
+        """Store the host's results, and clean up. Also return the created token if it has no certificate left.
+
+        Raises AccessDenied, Conflict, InvalidRequest and storage errors.
+        """
+        async with self.store.lock(migration_id) as stored:
+            self.rights.require_unrevoked_host(stored)
+            reported = [self._apply_result(stored, result) for result in results]
+            migration = stored.with_selections(reported)
+            kept_keys = {selection.certificate_key for selection in migration.selections if not selection.is_abandoned}
+            kept_keys |= await self._find_keys_reused_after_failure(migration, reported)
+            abandoned = [selection for selection in reported if selection.certificate_key not in kept_keys]
+            migration = await self._remove_grants(migration, {selection.certificate_key for selection in abandoned})
+            for selection in abandoned:
+                await self._delete_unused_certificate(migration, selection)
+            token = self.deps.state.tokens.get(migration.token_id)
+            if kept_keys or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
+                return await self.store.save(migration), None
+            return await self.store.save(replace(migration, token_id="")), token
+
+    async def _find_keys_reused_after_failure(self, migration: Migration, reported: Sequence[Selection]) -> set[str]:
+        """Return the certificate keys of failed switches that another migration of the same host has taken over.
+
+        The grant still belongs to `migration`, so an undo of only the other migration doesn't remove the access.
+        """
+        failed_keys = {
+            selection.certificate_key for selection in reported if selection.outcome is SwitchOutcome.NOT_MIGRATED
+        }
+        if failed_keys.isdisjoint(migration.granted_keys):
+            return set()
+        return failed_keys.intersection(
+            selection.certificate_key
+            for other in await self.store.list_proposed()
+            if other.id != migration.id and other.token_id == migration.token_id
+            for selection in other.selections
+            if selection.reused_uid and selection.order is OrderState.ISSUED
+        )
+
+    def _apply_result(self, migration: Migration, result: SwitchResult) -> Selection:
+        if result.outcome not in set(SwitchOutcome):
+            raise InvalidRequest(f"'outcome' must be one of {', '.join(SwitchOutcome)}", "results")
+        selection = migration.get_selection(result.key)
+        self.orders.require_ended(migration, selection)
+        selection = replace(selection, outcome=SwitchOutcome(result.outcome), detail=clean_host_lines(result.detail))
+        if not selection.is_abandoned and selection.order is not OrderState.ISSUED:
+            raise InvalidRequest(f"the certificate '{result.key}' is not issued: report 'not_migrated'", "results")
+        if selection.outcome in {SwitchOutcome.MIGRATED, SwitchOutcome.UNDONE}:
+            selection = replace(selection, is_used_up=True)
+        if selection.is_abandoned and selection.order in {OrderState.ORDERING, OrderState.ISSUED}:
+            return replace(selection, order=OrderState.NOT_ORDERED)
+        return selection
+
+    def _has_certificates(self, token: Token) -> bool:
+        return not token.has_copied_patterns or any(map(self.deps.state.certificates.get, token.certificates))
+
+    async def _remove_grants(self, migration: Migration, abandoned_keys: set[str]) -> Migration:
+        removed_keys = abandoned_keys.intersection(migration.granted_keys)
+        if not removed_keys:
+            return migration
+
+        def remove_bindings(token: Token) -> Token:
+            if not token.certificates:
+                return token
+            return token.with_bindings(binding for binding in token.bindings if binding.key not in removed_keys)
+
+        await self.tokens.change_keeping_secret(migration.token_id, remove_bindings)
+        return replace(migration, granted_keys=tuple(key for key in migration.granted_keys if key not in removed_keys))
+
+    async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
+        """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""
+        certificate = self.rights.find_certificate(migration, selection)
+        if certificate is None or selection.reused_uid or await self._has_other_users(migration, certificate):
+            return
+        with record_system_change(self.audit, "certificate.delete", certificate, f"not in use on {migration.host}"):
+            await self.deletion.delete(certificate.id, revoke=False, actor=SYSTEM_ACTOR)
+
+    async def _has_other_users(self, migration: Migration, certificate: Certificate) -> bool:
+        """Return True if another token, host or client has the certificate. Planned uses and endpoints don't count."""
+        bound_tokens = await self.deps.references.find_records(
+            Relation.TOKEN_BOUND_TO_CERTIFICATE, certificate.ref.uid, self.deps.state.tokens
+        )
+        if bound_tokens:
+            return True
+        for holder in await self.impact.list_holders(certificate):
+            if holder.kind is DependentKind.HOST:
+                is_other = holder.name != migration.host
+            else:
+                is_other = holder.kind is not DependentKind.ENDPOINT and migration.token_id not in holder.token_ids
+            if is_other:
+                return True
+        return False
+
+
+def _is_created_by(migration: Migration, token: Token) -> bool:
+    """Return True if the migration has created a token, and no person has replaced its secret."""
+    return token.origin.parent == f"{INSTALL_COMMAND_PARENT} {migration.id}"
+
+
+def _build_other_token_error(token: Token) -> Conflict:
+    return Conflict(
+        f"the migration belongs to the token {token.id}, which this host has not sent: create a new install command"
+    )

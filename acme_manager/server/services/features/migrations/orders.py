@@ -1,0 +1,233 @@
+"""Orders the selected certificates of a migration, each in a job of its own, so that no failure holds back another."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+
+import attrs
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    ApprovalPending,
+    ApprovalRequired,
+    ChallengeFailed,
+    Conflict,
+    InvalidRequest,
+    IssuanceFailed,
+    IssuanceTimedOut,
+    IssuerUnavailable,
+    MissingScope,
+    OutcomeUnknown,
+)
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.common.util.concurrency import raise_on_timeout
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.alerts.advice import format_advice
+from acme_manager.domain.alerts.runbook import select_steps
+from acme_manager.domain.audit.entries import AuditOrigin
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
+from acme_manager.domain.orders.causes import classify_issuance_error
+from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.server.http01.reachability import Http01Fault
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.audit.context import acting_for
+from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.features.migrations.planner import MigrationPlanner
+from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
+from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.features.migrations.validation import clean_host_text
+from acme_manager.server.services.preflight.check import PreflightChecker
+from acme_manager.server.services.runtime.jobs import Job, JobRunner
+
+_MAX_WAIT_SECONDS = 5.0  # a leader that stops waits for its requests
+_MISSING_ROUTE_CAUSES = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED, Http01Fault.ROUTE_FAILS})
+_OTHER_HOST_ADVICE = (
+    "The CA's request has not reached this host's challenge route. Check that all A and AAAA records of the name lead "
+    "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`."
+)
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MigrationOrders:
+    """Requests certificates with the rights of the confirming person. Runs on the leader."""
+
+    store: MigrationStore
+    rights: MigrationRights
+    planner: MigrationPlanner
+    jobs: JobRunner
+    certificates: CertificateService
+    authorization: CertificateAuthorizer
+    deletion: DeletionService
+    preflight: PreflightChecker
+    audit: AuditLog
+
+    async def start(self, migration_id: str, keys: Collection[str]) -> Migration:
+        """Start the orders that neither run nor have succeeded. Raises AccessDenied, Conflict, InvalidRequest."""
+        await self.certificates.wait_until_all_current()
+        async with self.store.lock(migration_id) as stored:
+            migration = self._reset_lost_orders(stored)
+            self.rights.get_caller(migration)
+            migration = self.planner.replace_taken_ids(migration)
+            started = [
+                replace(selection, order=OrderState.ORDERING, error="", outcome=None, detail="")
+                for selection in map(migration.get_selection, dict.fromkeys(keys))
+                if selection.order not in {OrderState.ORDERING, OrderState.ISSUED}
+            ]
+            migration = await self.store.save(migration.with_selections(started))
+            confirmer = require_confirmer(migration)
+            with acting_for(AuditOrigin(actor=confirmer.actor, purpose=confirmer.actor_purpose)):
+                for selection in started:
+                    work = partial(self._order_and_save, migration, selection)
+                    self.jobs.start_or_join(_build_job_key(migration, selection), "migrate", work, quiet=True)
+            return migration
+
+    async def wait_for_progress(self, migration_id: str, timeout_seconds: float) -> Migration:
+        """Return a migration once it is decided and has no running order, or earlier. Raises NotFound."""
+        await self.certificates.wait_until_all_current()
+        deadline = trio.current_time() + min(timeout_seconds, _MAX_WAIT_SECONDS)
+        while True:
+            async with self.store.lock(migration_id) as stored:
+                changed = self.store.changed
+                migration = self._reset_lost_orders(stored)
+            running = [selection for selection in migration.selections if selection.order is OrderState.ORDERING]
+            if trio.current_time() >= deadline or not (running or migration.state is MigrationState.PROPOSED):
+                return migration
+            with trio.move_on_at(deadline):
+                await changed.wait()
+                for selection in running:
+                    await self.jobs.wait_until_finished(_build_job_key(migration, selection))
+
+    def _reset_lost_orders(self, migration: Migration) -> Migration:
+        """Let the host repeat the orders that a former leader has started, or whose certificates are gone."""
+        return migration.with_selections(
+            replace(selection, order=OrderState.NOT_ORDERED)
+            for selection in migration.selections
+            if self._is_lost(migration, selection)
+        )
+
+    def _is_lost(self, migration: Migration, selection: Selection) -> bool:
+        if selection.order is OrderState.ORDERING:
+            return not self.jobs.is_running(_build_job_key(migration, selection))
+        return selection.order is OrderState.ISSUED and self.rights.find_certificate(migration, selection) is None
+
+    def require_ended(self, migration: Migration, selection: Selection) -> None:
+        """Raise Conflict while a selection's order is running."""
+        if selection.order is OrderState.ORDERING and not self._is_lost(migration, selection):
+            raise Conflict(f"the order for {selection.names[0]} is still running: wait for its result, and try again")
+
+    async def _order_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
+        try:
+            certificate = await self._obtain_certificate(migration, selection)
+            result = replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
+        except OutcomeUnknown:  # the host repeats the order
+            raise
+        except AcmeManagerError as error:
+            state = OrderState.AWAITING_APPROVAL if isinstance(error, ApprovalPending) else OrderState.FAILED
+            result = replace(selection, order=state, error=_explain_failure(error, selection))
+            self._audit_failure(migration, result)
+        async with self.store.lock(migration.id) as current:
+            await self.store.save(current.with_selections([result]))
+
+    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
+        if selection.is_used_up:
+            raise Conflict(
+                f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
+                "or its migration was undone: create a new install command"
+            )
+        obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
+        if obstacle:  # the issuer may have been edited
+            raise Conflict(obstacle)
+        if selection.reused_uid:
+            certificate = self.rights.find_certificate(migration, selection)
+            if certificate is None or not self.planner.is_usable(certificate):
+                raise _build_changed_error(selection)
+            self.rights.authorize_key(migration, certificate)
+            return certificate
+        planned = migration.build_planned_certificate(selection.names, selection.dns_challenge)
+        missing_challenge = self.planner.explain_missing_dns_challenge(planned)
+        if missing_challenge:
+            raise InvalidRequest(missing_challenge)
+        params = migration.build_request(selection)
+        # An order of a former leader, or of an identical selection, can finish at any time.
+        if not self.rights.find_certificate(migration, selection):
+            await self._check_request(self.rights.get_caller(migration), params)
+        if not self.rights.find_certificate(migration, selection):
+            await self._request(self.rights.get_caller(migration), params)
+        certificate = self.rights.find_certificate(migration, selection)
+        if certificate is None:
+            raise _build_changed_error(selection)
+        return certificate
+
+    async def _check_request(self, caller: Token, params: CertificateParams) -> None:
+        """Raise the errors of a request that the server or the CA would refuse. Approvals are requested later."""
+        if not Scope.CREATE.is_granted_by(caller.scope):
+            raise MissingScope(Scope.CREATE)
+        with suppress(ApprovalRequired):
+            self.authorization.authorize_certificate(caller, self.certificates.validate_request_params(caller, params))
+            faults = await self.preflight.find_dns_faults(caller, params)
+            if faults.blockers:
+                raise InvalidRequest(_describe_check(faults.blockers[0]))
+
+    async def _request(self, caller: Token, params: CertificateParams) -> None:
+        """Order a certificate. A failed order is dismissed, because the host keeps its old certificate."""
+        certificate_id = await self.certificates.begin_request(caller, params)
+        timeout_error = IssuanceTimedOut("the CA has not finished the order in time: try again later")
+        try:
+            with raise_on_timeout(MAX_ATTEMPT_DURATION.total_seconds(), timeout_error):
+                return await self.jobs.wait_until_finished(certificate_id.key)
+        except OutcomeUnknown:
+            raise
+        except AcmeManagerError as error:
+            failure = error
+        with suppress(AcmeManagerError):  # the failed request then stays visible, and a person can dismiss it
+            await self.deletion.dismiss_failed_request(certificate_id)
+        raise failure
+
+    def _audit_failure(self, migration: Migration, selection: Selection) -> None:
+        confirmer = require_confirmer(migration)
+        self.audit.record_action(
+            actor=confirmer.actor,
+            purpose=confirmer.actor_purpose,
+            action="certificate.request",
+            owner=migration.owner,
+            subject=selection.certificate_id,
+            status=HTTPStatus.CONFLICT.value,
+            error=selection.error,
+            detail=f"for the migration of {migration.host}",
+        )
+
+
+def _build_job_key(migration: Migration, selection: Selection) -> str:
+    return f"/migration/{migration.id}/{selection.key}"  # no certificate has an empty owner
+
+
+def _build_changed_error(selection: Selection) -> Conflict:
+    return Conflict(
+        f"the certificate '{shorten_id(selection.certificate_key)}' was changed or deleted after it was proposed: "
+        "create a new install command"
+    )
+
+
+def _explain_failure(error: AcmeManagerError, selection: Selection) -> str:
+    """Return the reason and the fix. The message of a refused request has both."""
+    if not isinstance(error, IssuanceFailed | ChallengeFailed | IssuerUnavailable):
+        return clean_host_text(str(error))
+    cause = classify_issuance_error(error)
+    advice = format_advice(select_steps(cause.runbook_key or cause.name, is_admin=False))
+    if selection.route_names and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
+        advice = _OTHER_HOST_ADVICE
+    return f"{clean_host_text(str(error)).rstrip('.')}. {advice}".strip()
+
+
+def _describe_check(result: PreflightResult) -> str:
+    return f"{result.detail}. Fix: {result.remedy}" if result.remedy else result.detail

@@ -1,0 +1,259 @@
+"""Examines a host's proposal, and turns a person's decision into certificate requests. Changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import attrs
+import trio
+from msgspec.structs import replace
+
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest, NameNotAllowed
+from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.keys import encryption_to_key_type
+from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
+from acme_manager.domain.hosts.migration import OrderState, ProposedCertificate
+from acme_manager.domain.hosts.sharing import is_shareable
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
+from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.domain.versions.model import CaKind
+from acme_manager.server.http01.reachability import ReachabilityCheck
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.features.migrations.record import Migration, ReusableCertificate, Selection
+from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
+from acme_manager.server.services.preflight.dns import check_challenge_addresses
+from acme_manager.server.services.preflight.request import CHECK_TIMEOUT_SECONDS, PreflightRequest
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_MAX_CONCURRENT_NAME_CHECKS = 16
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MigrationPlanner:
+    """Finds missing names, reusable certificates and the names that need a challenge route."""
+
+    deps: NodeDeps
+    authorization: CertificateAuthorizer
+
+    def is_staging(self, migration: Migration) -> bool:
+        """Return True if the migration's issuer uses a staging CA."""
+        issuer = self.deps.settings.issuers.get(migration.issuer)
+        return issuer is not None and identify_ca(issuer).kind is CaKind.STAGING
+
+    def describe_obstacle(self, migration: Migration, proposed: ProposedCertificate) -> str:
+        """Return why a proposed certificate can't be selected; empty if it can."""
+        if proposed.replaces_trusted and self.is_staging(migration):
+            return (
+                f"a staging certificate from '{migration.issuer}' can't replace the trusted certificate of "
+                f"{proposed.names[0]}: create an install command with a production issuer"
+            )
+        return ""
+
+    def predict_refusal(self, migration: Migration, proposed: ProposedCertificate) -> str:
+        """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
+        if migration.find_reusable(proposed.names, proposed.key_type):
+            return ""
+        planned = migration.build_planned_certificate(proposed.names)
+        administrator = build_administrator_token(migration.owner, migration.creator.origin.creator)
+        try:
+            self.authorization.authorize_certificate(administrator, planned)
+        except AcmeManagerError as error:
+            return f"{proposed.names[0]} can't be issued yet: {error}"
+        return ""
+
+    def resolve_challenges(self, planned: Certificate) -> tuple[str, str]:
+        """Return the DNS provider and the HTTP responder. Both are empty after an error, which the order reports."""
+        with suppress(AcmeManagerError):
+            return self.deps.issuers.resolve_challenges(planned)
+        return "", ""
+
+    def explain_missing_dns_challenge(self, planned: Certificate) -> str:
+        """Return the fix for a wildcard that would be ordered with HTTP-01; empty for other certificates."""
+        _, responder = self.resolve_challenges(planned)
+        if responder and any(name.wildcard for name in planned.identifiers):
+            return (
+                "a wildcard needs DNS-01: add DNS credentials for the zones of the certificate's names on the DNS "
+                "providers page, or with 'acme-manager dns create'"
+            )
+        return ""
+
+    async def find_reusable(
+        self, migration: Migration, name_lists: Iterable[Sequence[str]]
+    ) -> tuple[ReusableCertificate, ...]:
+        """Return the usable certificates of the migration's owner and issuer that have exactly one list's names."""
+        wanted = {frozenset(names) for names in name_lists}
+        self.deps.state.require_loaded()
+        certificates = self.deps.state.certificates.records_of_owner(migration.owner) if wanted else ()
+        reusable = {}
+        async for certificate in CooperativeIterator(certificates):
+            names = frozenset(collect_certificate_names(certificate.domain, certificate.san)) - {""}
+            if names in wanted and certificate.issuer == migration.issuer and self.is_usable(certificate):
+                key_type = encryption_to_key_type(certificate.encryption)
+                reusable[names, key_type] = ReusableCertificate(
+                    key=certificate.key, uid=certificate.ref.uid, names=tuple(sorted(names)), key_type=key_type
+                )
+        return tuple(reusable.values())
+
+    def is_usable(self, certificate: Certificate) -> bool:
+        """Return True if a managed certificate is valid and renewed, and its key may be sent to a host."""
+        validity = get_validity_period(certificate)
+        return (
+            is_shareable(certificate)
+            and certificate.renewer is Renewer.SERVER
+            and not certificate.renewal_paused
+            and validity is not None
+            and validity.end > self.deps.clock.now()
+            and not self.deps.state.serials.look_up(certificate).is_revoked
+            and not self.deps.state.is_key_disclosed(certificate)
+            and not is_leftover_from_staging(certificate, self.deps.issuers.find_ca)
+        )
+
+    async def examine_proposal(self, migration: Migration) -> Migration:
+        """Return the migration with its missing names, and with the reusable certificates unless these are fixed."""
+        name_lists = [proposed.names for proposed in migration.proposal.certificates]
+        missing_names = await self._find_missing_names({name for names in name_lists for name in names})
+        reusable = migration.reusable if migration.given_names else await self.find_reusable(migration, name_lists)
+        return replace(migration, missing_names=missing_names, reusable=reusable)
+
+    def select(self, migration: Migration, keys: Sequence[str], dropped_names: Collection[str]) -> Migration:
+        """Return the migration with a person's selection. Raises InvalidRequest."""
+        if not keys:
+            raise InvalidRequest("select at least one certificate, or decline the proposal", "keys")
+        for name in dropped_names:
+            if name not in migration.missing_names:
+                raise InvalidRequest(
+                    f"'{name}' can't be dropped: drop only proposed names that are missing from DNS", "drop_names"
+                )
+        for proposed in map(migration.get_proposed, dict.fromkeys(keys)):
+            names = tuple(name for name in proposed.names if name not in dropped_names)
+            if not names:
+                raise InvalidRequest(f"all names of {proposed.names[0]} are dropped: deselect that certificate", "keys")
+            obstacle = self.describe_obstacle(migration, proposed)
+            if obstacle:
+                raise InvalidRequest(obstacle, "keys")
+            # The person has seen the existing keys only for the proposed names.
+            migration = self._add_selection(migration, proposed, names, may_reuse=names == proposed.names)
+        return migration
+
+    async def require_missing_names_dropped(self, migration: Migration) -> None:
+        """Raise InvalidRequest if a name that could be dropped would fail an order. A confirmation is final."""
+        missing_names = set(migration.missing_names)
+        kept_names = set[str]()
+        for selection in migration.selections:
+            if not (selection.reused_uid or missing_names.issuperset(selection.names)):
+                kept_names |= missing_names.intersection(selection.route_names)
+        still_missing = await self._find_missing_names(kept_names)
+        if still_missing:
+            raise InvalidRequest(
+                f"HTTP-01 can't validate names that are missing from DNS: {', '.join(still_missing)}. Drop these "
+                "names (in the CLI: --drop-missing), add their DNS records, or deselect their certificates",
+                "drop_names",
+            )
+
+    async def _find_missing_names(self, names: Collection[str]) -> tuple[str, ...]:
+        results = await self._check_names(names, None)
+        return tuple(sorted(name for name, result in results.items() if result.ok is False))
+
+    def select_given_names(self, migration: Migration) -> Migration:
+        """Return the migration with the certificates that were confirmed in advance. Raises InvalidRequest if none."""
+        warnings = []
+        remaining = list(migration.proposal.certificates)
+        for names in sorted(migration.given_names, key=len, reverse=True):
+            allowed = {*names, *migration.missing_names}
+            matches = [proposed for proposed in remaining if set(names) <= set(proposed.names) <= allowed]
+            if not matches:
+                warnings.append(
+                    f"the host has proposed no certificate with exactly the names {', '.join(names)}: create an "
+                    "install command without names to see the host's certificates"
+                )
+            for proposed in matches:
+                remaining.remove(proposed)
+                obstacle = self.describe_obstacle(migration, proposed)
+                if obstacle:
+                    warnings.append(obstacle)
+                else:
+                    migration = self._add_selection(migration, proposed, names, may_reuse=True)
+        if not migration.selections:
+            raise InvalidRequest(warnings[0], "proposal")
+        return replace(migration, warnings=tuple(warnings))
+
+    def _add_selection(
+        self, migration: Migration, proposed: ProposedCertificate, names: tuple[str, ...], *, may_reuse: bool
+    ) -> Migration:
+        reused = migration.find_reusable(names, proposed.key_type) if may_reuse else None
+        selection = Selection(
+            key=proposed.key,
+            names=names,
+            key_type=proposed.key_type,
+            certificate_key=reused.key if reused else self._choose_certificate_key(migration, names, proposed.key_type),
+            reused_uid=reused.uid if reused else "",
+        )
+        return replace(migration, selections=(*migration.selections, selection))
+
+    def _choose_certificate_key(self, migration: Migration, names: tuple[str, ...], key_type: str) -> str:
+        """Return an unused ID for a new certificate. Identical requests share one certificate."""
+        for selection in migration.selections:
+            if (selection.names, selection.key_type) == (names, key_type) and not selection.reused_uid:
+                return selection.certificate_key
+        return self._find_unused_key(migration, names)
+
+    def replace_taken_ids(self, migration: Migration) -> Migration:
+        """Return the migration with new IDs for the planned certificates whose IDs other certificates have taken."""
+        for key in dict.fromkeys(selection.certificate_key for selection in migration.selections):
+            certificate = self.deps.state.certificates.get(key)
+            if certificate is None or migration.has_ordered(certificate) or key in migration.granted_keys:
+                continue
+            sharing = [selection for selection in migration.selections if selection.certificate_key == key]
+            if not any(selection.reused_uid or selection.order is OrderState.ORDERING for selection in sharing):
+                new_key = self._find_unused_key(migration, sharing[0].names)
+                moved = [replace(selection, certificate_key=new_key) for selection in sharing]
+                migration = migration.with_selections(moved)
+        return migration
+
+    def _find_unused_key(self, migration: Migration, names: Sequence[str]) -> str:
+        planned_keys = {selection.certificate_key for selection in migration.selections}
+        key = CertificateId(migration.owner, migration.issuer, names[0]).key
+        number = 1
+        while key in planned_keys or self.deps.state.certificates.get(key) or self.deps.jobs.is_running(key):
+            number += 1
+            key = CertificateId(migration.owner, name=f"{domain_to_file_name(names[0])}-{number}").key
+        return key
+
+    async def list_route_names(self, caller: Token, params: CertificateParams) -> Sequence[str]:
+        """Return the names whose challenges must reach this server, and aren't known to do so."""
+        request = PreflightRequest.from_params(caller, params)
+        responder = ""
+        with suppress(AcmeManagerError):  # the order reports the error
+            await self.deps.issuers.refresh_automatic_challenge(request.certificate)
+            _, responder = self.deps.issuers.resolve_challenges(request.certificate)
+        if responder != STORED_BUILTIN:
+            return []
+        names = [name.value for name in request.names if not name.wildcard]
+        try:
+            self.authorization.authorize_certificate(caller, request.certificate)
+        except NameNotAllowed:  # the server connects only to authorized names
+            return names
+        results = await self._check_names(names, self.deps.context.probe_http01)
+        return [name for name in names if name not in results or not results[name].ok]
+
+    async def _check_names(
+        self, names: Collection[str], probe: ReachabilityCheck | None
+    ) -> Mapping[str, PreflightResult]:
+        """Resolve names, and probe their addresses. Wildcards, and checks that take too long, have no result."""
+        results = {}
+
+        async def check_name(name: str) -> None:
+            identifier = parse_identifier(name)
+            if not identifier.wildcard:
+                lookup = self.deps.solvers.lookup
+                (results[name],) = await check_challenge_addresses(lookup, [identifier], "http-01", None, probe)
+
+        with trio.move_on_after(CHECK_TIMEOUT_SECONDS):
+            await map_concurrently(check_name, names, max_concurrency=_MAX_CONCURRENT_NAME_CHECKS)
+        return results

@@ -1,0 +1,80 @@
+"""Checks, at each step of a migration, that the person's confirmation still holds."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.common.errors import AccessDenied, Conflict
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import MigrationState
+from acme_manager.domain.hosts.sharing import is_shareable
+from acme_manager.server.services.access.install_commands import InstallCommandCreator, InstallCommands
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.state.state import ClusterState
+
+
+def require_confirmer(migration: Migration) -> InstallCommandCreator:
+    """Return the person who has confirmed a migration. Raises Conflict."""
+    if migration.is_declined:
+        raise Conflict("the migration was declined: create a new install command")
+    if migration.confirmer is None:
+        raise Conflict(f"the proposal is not confirmed yet: run 'acme-manager host confirm {migration.id}'")
+    return migration.confirmer
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MigrationRights:
+    """Decides what the host of a migration may still get."""
+
+    state: ClusterState
+    commands: InstallCommands
+    authorization: CertificateAuthorizer
+
+    def require_unrevoked_host(self, migration: Migration) -> None:
+        """Raise AccessDenied if the host's token was revoked, or its team was deleted."""
+        is_revoked = bool(migration.token_id) and self.state.tokens.get(migration.token_id) is None
+        if is_revoked or (migration.has_team and self.state.teams.get(migration.owner) is None):
+            raise AccessDenied(
+                "the migration has ended, because the host's token was revoked or its team was deleted: create a new "
+                "install command"
+            )
+
+    def get_caller(self, migration: Migration) -> Token:
+        """Return the confirming person's current rights. Raises AccessDenied, Conflict."""
+        self._require_valid_command(migration)
+        return self.commands.get_acting_token(require_confirmer(migration), migration.owner)
+
+    def _require_valid_command(self, migration: Migration) -> None:
+        self.require_unrevoked_host(migration)
+        self.commands.require_right_to_enroll(migration.creator)
+
+    def explain_early_end(self, migration: Migration) -> str:
+        """Return why the host can't do the remaining work of a migration that nobody has declined, if so."""
+        is_complete = bool(migration.selections) and all(selection.is_used_up for selection in migration.selections)
+        if migration.is_declined or is_complete:
+            return ""
+        try:
+            if migration.confirmer:
+                self.get_caller(migration)
+            else:
+                self._require_valid_command(migration)
+        except AccessDenied as error:
+            return str(error)
+        return ""
+
+    def determine_state(self, migration: Migration) -> MigrationState:
+        """Return the state that people see, which includes an early end."""
+        return MigrationState.ENDED if self.explain_early_end(migration) else migration.state
+
+    def find_certificate(self, migration: Migration, selection: Selection) -> Certificate | None:
+        """Return the certificate of a selection, if it exists as it was confirmed."""
+        certificate = self.state.certificates.get(selection.certificate_key)
+        if certificate and is_shareable(certificate) and migration.is_confirmed_certificate(selection, certificate):
+            return certificate
+        return None
+
+    def authorize_key(self, migration: Migration, certificate: Certificate) -> None:
+        """Raise AccessDenied or Conflict unless the confirming person could install this certificate on a host."""
+        self.authorization.authorize_certificate(self.get_caller(migration), certificate)

@@ -1,0 +1,66 @@
+"""Builds the services of host migrations."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.core import CoreServices
+from acme_manager.server.services.features.migrations.grants import MigrationGrants
+from acme_manager.server.services.features.migrations.orders import MigrationOrders
+from acme_manager.server.services.features.migrations.planner import MigrationPlanner
+from acme_manager.server.services.features.migrations.rights import MigrationRights
+from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.preflight.check import PreflightChecker
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MigrationServices:
+    """The services behind an install command without a certificate."""
+
+    store: MigrationStore
+    planner: MigrationPlanner
+    rights: MigrationRights
+    orders: MigrationOrders
+    grants: MigrationGrants
+
+
+def build_migration_services(
+    deps: NodeDeps,
+    core: CoreServices,
+    access: AccessServices,
+    enrollment: HostEnrollment,
+    preflight: PreflightChecker,
+    impact: ImpactAnalyzer,
+) -> MigrationServices:
+    """Build the services. They have no workers, because the host drives a migration."""
+    authorization = core.certificates.authorization
+    store = MigrationStore(deps, access.invitations)
+    planner = MigrationPlanner(deps=deps, authorization=authorization)
+    rights = MigrationRights(state=deps.state, commands=access.install_commands, authorization=authorization)
+    orders = MigrationOrders(
+        store=store,
+        rights=rights,
+        planner=planner,
+        jobs=deps.jobs,
+        certificates=core.certificates.actions,
+        authorization=authorization,
+        deletion=core.certificates.deletion,
+        preflight=preflight,
+        audit=core.audit,
+    )
+    grants = MigrationGrants(
+        deps=deps,
+        store=store,
+        rights=rights,
+        orders=orders,
+        enrollment=enrollment,
+        tokens=access.tokens,
+        deletion=core.certificates.deletion,
+        impact=impact,
+        audit=core.audit,
+    )
+    return MigrationServices(store=store, planner=planner, rights=rights, orders=orders, grants=grants)

@@ -1,0 +1,211 @@
+"""Finds the causes of the problems that agents and endpoint checks report."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.deployments.assumed import DownloadStatus
+from acme_manager.domain.endpoints.automatic_rules import MAX_COMPARED_HOSTS, is_reported_by_host
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
+from acme_manager.domain.endpoints.state import EndpointProblemCode
+from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.hosts.legacy_reports import (
+    is_quoted_by_probe,
+    quotes_order_error,
+)
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
+from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.refusal import RefusalReason
+from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.health.renewal_blockers import TOKEN_ALERT_PREFIX
+
+_OLD_VERSION_CAUSES = frozenset({ManualStepCode.RELOAD_FAILED, ManualStepCode.STALE_MOUNT})
+# What an endpoint shows if it serves the current version of a certificate in this condition.
+_ENDPOINT_SYMPTOMS = {
+    ConditionCode.EXPIRED: {EndpointProblemCode.EXPIRING},
+    ConditionCode.FAILING: {EndpointProblemCode.EXPIRING},
+    ConditionCode.LATE: {EndpointProblemCode.EXPIRING},
+    ConditionCode.PAUSED: {EndpointProblemCode.EXPIRING},
+    ConditionCode.MANUAL_RENEWAL: {EndpointProblemCode.EXPIRING},
+    ConditionCode.NO_ISSUER: {EndpointProblemCode.EXPIRING},
+    ConditionCode.UNRENEWABLE: {EndpointProblemCode.EXPIRING},
+    ConditionCode.WAITING: {EndpointProblemCode.EXPIRING},
+    ConditionCode.REVOKED: {EndpointProblemCode.REJECTED, EndpointProblemCode.KEY_COMPROMISED},
+    ConditionCode.UNTRUSTED: {EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED},
+    ConditionCode.KEY_DISCLOSED: {EndpointProblemCode.KEY_COMPROMISED},
+}
+_OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
+_LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
+_STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED})
+_REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
+
+
+class DeploymentCauses:
+    """Add all problems first. Each `find` method returns the key of an active problem, or an empty string."""
+
+    def __init__(self, installation: InstallationCauses) -> None:
+        self._installation = installation
+        self._certificates: dict[str, tuple[str, CertificateCase]] = {}  # with the problem's key, by certificate
+        self._stopped_agents: dict[str, str] = {}  # by the host's alert key
+        self._manual_steps: dict[str, str] = {}  # by the host's alert key
+        self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
+        self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
+        self._faulty_hosts = defaultdict[str, list[tuple[str, InstalledCertificate]]](list)  # by certificate key
+        self._deletions: dict[str, str] = {}  # by certificate key
+        self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
+        self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
+
+    def add_possible_cause(self, problem: Problem) -> None:
+        """Index a problem of a certificate, a host or a downloaded file."""
+        facts = problem.facts
+        if isinstance(facts, CertificateCase):
+            self._certificates[facts.id.key] = (problem.key, facts)
+        elif isinstance(facts, DownloadStatus):
+            self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
+        elif isinstance(facts, HostFacts):
+            if facts.kind in _STOPPED_AGENT_KINDS:
+                self._stopped_agents[facts.host.alert_key] = problem.key
+            if facts.kind is HostProblemKind.MANUAL_STEPS:
+                self._manual_steps[facts.host.alert_key] = problem.key
+            if facts.kind is HostProblemKind.MISSING_CHAIN:
+                self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
+            elif facts.certificate_key:
+                self._deployments[facts.certificate_key][facts.host.name] = problem
+            if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
+                self._add_faulty_host(problem.key, facts)
+            if facts.kind is HostProblemKind.DELETED:
+                self._deletions.setdefault(facts.certificate_key, problem.key)
+
+    def find_host_cause(self, facts: HostFacts) -> str:
+        """Return the cause of a host's problem."""
+        host = facts.host
+        if facts.kind is HostProblemKind.REFUSED and host.refusal and host.refusal.reason is RefusalReason.EXPIRED:
+            return self._installation.find_active(TOKEN_ALERT_PREFIX + host.refusal.token_id)
+        if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
+            causes = [self._find_manual_step_cause(host, step) for step in host.manual_steps]
+            return causes[0] if all(causes) else ""
+        if facts.kind is HostProblemKind.CRL:
+            stopped_agent = self._stopped_agents.get(host.alert_key)
+            return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])
+        if facts.kind is HostProblemKind.OUTDATED:
+            return self._find_deployment_cause(host, facts.certificate_key)
+        if facts.kind is HostProblemKind.MISSING_CHAIN:  # the certificate's own chain may have expired
+            return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
+        return ""
+
+    def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
+        """Return the cause of an endpoint's problem, if one cause explains what all its addresses serve."""
+        if isinstance(status.endpoint, AutomaticEndpoint):
+            for key, installed in self._faulty_hosts[status.endpoint.source_certificate]:
+                if is_reported_by_host(code, status, installed):
+                    return key
+        if code == EndpointProblemCode.OUTDATED and status.endpoint.certificate in self._deletions:
+            return self._deletions[status.endpoint.certificate]
+        versions = {(served.managed, served.serial) for served in status.state.certificates}
+        if len(versions) != 1:
+            return ""
+        certificate_key, serial = versions.pop()
+        if certificate_key in self._certificates:
+            key, case = self._certificates[certificate_key]
+            if _is_same_serial(serial, case.about.serial):
+                return key if code in _ENDPOINT_SYMPTOMS.get(case.condition.code, ()) else ""
+        if code not in _OLD_VERSION_SYMPTOMS:
+            return ""
+        outdated_download = self._downloads.get((status.endpoint.key, normalize_serial(serial)))
+        cause = outdated_download or self._find_outdated_host(status.endpoint, certificate_key, serial)
+        if not cause and code == EndpointProblemCode.EXPIRING:
+            group = build_endpoint_alert_key(EndpointProblemCode.OUTDATED, status.endpoint.owner)
+            return self._installation.find_active(f"{group} {status.endpoint.key}")
+        return cause
+
+    def _add_faulty_host(self, problem_key: str, facts: HostFacts) -> None:
+        hosts = self._faulty_hosts[facts.certificate_key]
+        if len(hosts) < MAX_COMPARED_HOSTS:
+            hosts.append((problem_key, self._get_deployment(facts.host, facts.certificate_key).installed))
+
+    def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
+        """Return the problem of the host that an endpoint's address names, if both serve the same old version.
+
+        The version alone is no evidence, because any other machine may have a copy.
+        """
+        host_name = endpoint.agent if endpoint.host in _LOOPBACK_HOSTS else endpoint.host
+        problems = self._deployments[certificate_key]
+        problem = problems.get(host_name) or problems.get(host_name.partition(".")[0])
+        if problem is None or not isinstance(problem.facts, HostFacts):
+            return ""
+        served = self._get_deployment(problem.facts.host, certificate_key).installed.served
+        return problem.key if served is not None and _is_same_serial(served.serial, serial) else ""
+
+    def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
+        if host.refusal:  # no other repair can be delivered or verified
+            return self._stopped_agents.get(host.alert_key, "")
+        if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
+            return ""
+        deployment = self._get_deployment(host, certificate_key)
+        if deployment.installed.is_server_version_refused(host.manual_steps):
+            return self._manual_steps.get(host.alert_key, "")
+        identity = certificate_key.partition("/")[2]
+        steps = [step for step in host.manual_steps if step.certificate == identity]
+        if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
+            fetches = (step for step in steps if step.is_failed_fetch)
+            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, fetches)
+        cause = self._find_rejected_certificate(deployment)
+        if not cause and deployment.use is HostDeploymentStatus.OLD_SERVED:
+            return self._find_failed_step(host, (step for step in steps if step.code in _OLD_VERSION_CAUSES))
+        return cause
+
+    def _find_rejected_certificate(self, deployment: HostDeployment) -> str:
+        """Return the problem for which clients reject the current version, if the host serves that version."""
+        certificate_key = deployment.id.key
+        served = deployment.installed.served
+        if served is None or served.lacks_name or certificate_key not in self._certificates:
+            return ""
+        key, case = self._certificates[certificate_key]
+        is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
+        return key if is_explained else ""
+
+    def _find_failed_step(self, host: HostStatus, steps: Iterable[ManualStep]) -> str:
+        """Return the problem with which the agent reports these steps, if one of the steps has no cause."""
+        if any(not self._find_manual_step_cause(host, step) for step in steps):
+            return self._manual_steps.get(host.alert_key, "")
+        return ""
+
+    def _find_manual_step_cause(self, host: HostStatus, step: ManualStep) -> str:
+        if step.code == ManualStepCode.NOT_LISTED:
+            for deployment in host.deleted:
+                if step.certificate in {deployment.id.key.partition("/")[2], deployment.installed.domain}:
+                    deletion = self._deployments[deployment.id.key].get(host.name)  # a request may not read all hosts
+                    return deletion.key if deletion else ""
+        certificate_key = f"{host.owner}/{step.certificate}"
+        lacks_chain = step.code == ManualStepCode.MISSING_CHAIN
+        if lacks_chain and (certificate_key, host.name) in self._missing_chains:
+            return self._missing_chains[certificate_key, host.name]
+        if certificate_key in self._certificates:
+            key, case = self._certificates[certificate_key]
+            error = case.condition.error
+            if error and (step.code == ManualStepCode.ORDER_FAILED or quotes_order_error(step, error)):
+                return key
+        problem = self._deployments[certificate_key].get(host.name)
+        if problem is not None:
+            served = self._get_deployment(host, certificate_key).installed.served
+            if served is not None and (lacks_chain or is_quoted_by_probe(step, served.why)):
+                return problem.key
+        return ""
+
+    def _get_deployment(self, host: HostStatus, certificate_key: str) -> HostDeployment:
+        """Return a reported deployment. A host's problems follow each other, so its index is built once."""
+        if self._indexed_host is None or self._indexed_host[0] is not host:
+            self._indexed_host = (host, host.deployments_by_key)
+        return self._indexed_host[1][certificate_key]
+
+
+def _is_same_serial(first: str, second: str) -> bool:
+    return bool(first) and normalize_serial(first) == normalize_serial(second)

@@ -1,0 +1,63 @@
+"""Gives each problem its cause, if there is evidence for one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.advice import build_text_steps
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.monitoring.alerts.causes.clock import ClockCauses
+from acme_manager.server.services.monitoring.alerts.causes.deployments import DeploymentCauses
+from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
+from acme_manager.server.services.monitoring.alerts.causes.orders import OrderCauses
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import BlockerFixes, CertificateFixes
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
+_REPEAT_ADVICE = "The cause of this failure is no longer detected. Repeat the request."
+
+
+async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Problem]:
+    """Return the problems in the same order, with `caused_by`, `awaits_retry`, and one `group` for an outage."""
+    installation = InstallationCauses({problem.key: problem for problem in problems}, state.sources.context)
+    clock = ClockCauses(state)
+    orders = OrderCauses(installation, state)
+    fixes = CertificateFixes(state.sources)
+    blocker_fixes = BlockerFixes(installation.problems, state.sources.context)
+    deployments = DeploymentCauses(installation)
+    async for problem in CooperativeIterator(problems):
+        deployments.add_possible_cause(problem)
+
+    def find_cause(problem: Problem) -> str:
+        facts = problem.facts
+        if isinstance(facts, HostFacts):
+            return deployments.find_host_cause(facts)
+        if isinstance(facts, CertificateCase):
+            return orders.find_cause(facts)
+        if isinstance(facts, EndpointStatus):
+            return deployments.find_endpoint_cause(problem.code, facts)
+        return installation.find_cause(problem)
+
+    def link(problem: Problem) -> Problem:
+        cause = problem.caused_by or clock.find_cause(problem) or find_cause(problem)
+        if cause:
+            return replace(problem, caused_by=cause)
+        if isinstance(problem.facts, CertificateCase):
+            case = problem.facts
+            problem = replace(problem, fix=blocker_fixes.prepend_to(problem.fix, case))
+            if fixes.is_cause_fixed(case):
+                is_automatic = case.condition.code is not ConditionCode.REQUEST_FAILED
+                advice = _RETRY_ADVICE if is_automatic else _REPEAT_ADVICE
+                case = replace(case, condition=replace(case.condition, runbook_key="", steps=build_text_steps(advice)))
+                return replace(problem, facts=case, awaits_retry=is_automatic and orders.can_wait_for_retry(case))
+            return replace(problem, group=orders.find_shared_group(case) or problem.group)
+        return problem
+
+    return [link(problem) async for problem in CooperativeIterator(problems)]

@@ -1,0 +1,155 @@
+"""Derives the keys that silences and the notification history store, in the form that all releases share.
+
+Changing a result here makes an upgrade repeat notifications or end silences. The keys are also more stable than
+alerts: a certificate can fail for another reason in each attempt, and hosts join and leave a group one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.identity import has_derived_uid
+from acme_manager.domain.certificates.names import guess_dns_zone
+from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase, issuer_wide_cause
+
+_RENEWAL_KIND = "renewal"
+_REPLACEMENT_KIND = "replacement"
+_KINDS_FROM_LEAST_TO_WORST = (
+    ConditionCode.MANUAL_RENEWAL,
+    _RENEWAL_KIND,
+    _REPLACEMENT_KIND,
+    ConditionCode.KEY_DISCLOSED,
+    ConditionCode.UNTRUSTED,
+    ConditionCode.REVOKED,
+)
+_RENEWAL_CODES = frozenset(
+    {
+        ConditionCode.EXPIRED,
+        ConditionCode.FAILING,
+        ConditionCode.LATE,
+        ConditionCode.WAITING,
+        ConditionCode.UNRENEWABLE,
+        ConditionCode.PAUSED,
+    }
+)
+
+_SEPARATELY_NOTIFIED_KINDS = frozenset(
+    {
+        HostProblemKind.DELETED,
+        HostProblemKind.DUPLICATED,
+        HostProblemKind.CLONED,
+        HostProblemKind.MANUAL_STEPS,
+        HostProblemKind.CRL,
+    }
+)
+
+
+def list_certificate_problem_keys(case: CertificateCase) -> Sequence[str]:
+    """Return the key of a certificate's problem, followed by the keys of the lesser problems that it supersedes.
+
+    The keys survive a rename, but no transfer or deletion.
+    """
+    identity = case.id.key
+    if case.has_certificate and not has_derived_uid(case.about):
+        identity = f"{case.id.owner} {case.about.ref.uid}"
+    kinds = [_get_problem_kind(case.condition)]
+    if kinds[0] in _KINDS_FROM_LEAST_TO_WORST:
+        kinds += _KINDS_FROM_LEAST_TO_WORST[: _KINDS_FROM_LEAST_TO_WORST.index(kinds[0])]
+    return [f"certificate problem {kind} {identity}" for kind in kinds]
+
+
+def build_certificate_notification_key(case: CertificateCase) -> str:
+    """Return a key for each CA, or zone at a CA. Each imported certificate has its own key, for its own reminder."""
+    kind = _get_problem_kind(case.condition)
+    if case.about.renewer is Renewer.PERSON:
+        if kind == ConditionCode.MANUAL_RENEWAL:
+            return build_reminder_key(case)
+        return f"certificates {kind} {case.issuer} {case.about.key}"
+    cause = issuer_wide_cause(case.condition, case.issuer)
+    if cause and case.condition.code not in URGENT_REPLACEMENT_CODES:  # a failed replacement resolves nothing
+        return " ".join(("certificates", *cause))
+    return f"certificates {kind} {case.issuer} {guess_dns_zone(case.about.domain)}"
+
+
+def build_reminder_key(case: CertificateCase) -> str:
+    """Return the notification key of the reminder to renew an imported certificate."""
+    return f"certificates {_RENEWAL_KIND} {case.issuer} {case.about.key}"
+
+
+def _get_problem_kind(condition: CertificateCondition) -> str:
+    """Return the kind of a problem, which stays the same from the first failed renewal to the expiry."""
+    if condition.needs_replacement:
+        return _REPLACEMENT_KIND
+    return _RENEWAL_KIND if condition.code in _RENEWAL_CODES else condition.code
+
+
+def build_host_problem_key(facts: HostFacts) -> str:
+    """Return the key of a host's problem."""
+    detail = " ".join(facts.details)
+    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
+        detail = facts.certificate_key
+    elif facts.kind is HostProblemKind.DUPLICATED:
+        detail = facts.host.alert_key
+    elif facts.kind is HostProblemKind.DELETED:
+        detail = f"{facts.host.alert_key} {facts.certificate_key}"
+    elif facts.kind is HostProblemKind.REFUSED:
+        detail = ""
+    return f"{facts.host.alert_key} {_get_stored_kind(facts).name} {detail}"
+
+
+def list_former_host_problem_keys(facts: HostFacts) -> tuple[str, ...]:
+    """Return the keys under which earlier releases silence a host's problem: manual steps by their messages."""
+    if facts.kind is not HostProblemKind.MANUAL_STEPS:
+        return ()
+    messages = tuple(facts.host.undone[: len(facts.details)])
+    return (build_host_problem_key(replace(facts, details=messages)),)
+
+
+def _get_stored_kind(facts: HostFacts) -> HostProblemKind:
+    """Return the kind in a problem's keys. Earlier releases reported a refused agent as disconnected or offline."""
+    if facts.kind is not HostProblemKind.REFUSED:
+        return facts.kind
+    return HostProblemKind.DISCONNECTED if facts.host.runs_as_service else HostProblemKind.OFFLINE
+
+
+def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
+    """Return the notification key of a host's problem, given the key of the alert about this host alone."""
+    if facts.kind is HostProblemKind.MISSING_CHAIN:  # earlier releases sent this problem as a manual step
+        return f"{facts.host.alert_key} undone"
+    return alert_key if facts.kind in _SEPARATELY_NOTIFIED_KINDS else facts.host.alert_key
+
+
+def list_notification_parts(problem: Problem) -> Sequence[str]:
+    """Return the names by which the notification history recognizes a new problem of an alert."""
+    facts = problem.facts
+    if not isinstance(facts, HostFacts):
+        return [problem.key]
+    if facts.kind is HostProblemKind.OUTDATED:
+        return [facts.certificate_key]
+    if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
+        return [step.subject for step in facts.host.manual_steps[: len(facts.details)]]
+    if facts.kind is HostProblemKind.MISSING_CHAIN:  # the subject of the agent's manual step
+        return [facts.certificate_key.partition("/")[2]]
+    return [_get_stored_kind(facts).name]
+
+
+def get_silence_scope_before_format_29(problem: Problem) -> tuple[str, str]:
+    """Return a value that is equal for the problems that earlier releases silenced together.
+
+    Other problems were silenced one by one, and must not end each other's silence now that they share an alert.
+    """
+    facts = problem.facts
+    if isinstance(facts, CertificateCase):
+        return "\0".join(("certificates", *facts.cause)), problem.caused_by
+    is_host_group = isinstance(facts, HostFacts) and facts.kind is not HostProblemKind.DELETED
+    if is_host_group or isinstance(facts, EndpointStatus):
+        return problem.group_key, problem.caused_by
+    return problem.key, ""

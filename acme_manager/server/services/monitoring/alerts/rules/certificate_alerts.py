@@ -1,0 +1,123 @@
+"""The rule for the conditions of certificates, and for failed requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
+from acme_manager.domain.alerts.forecast import OutageForecast
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
+from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
+from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.orders.causes import FailureRecovery
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.monitoring.alerts.compatibility import (
+    build_certificate_notification_key,
+    build_reminder_key,
+    list_certificate_problem_keys,
+)
+from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
+from acme_manager.server.services.monitoring.alerts.grouping import (
+    CertificateCase,
+    CertificateCaseGroup,
+)
+from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
+# The user who caused these conditions already knows about them.
+_USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
+
+
+async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
+    """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
+    cases = CooperativeIterator(state.cases)
+    fixes = CertificateFixes(state.sources)
+    return [_build_problem(case, fixes.choose(case), state.forecast) async for case in cases]
+
+
+def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup | None:
+    """Return the certificates and failed requests among problems; None if there are none."""
+    cases = select_facts(problems, CertificateCase)
+    return CertificateCaseGroup(cases=cases) if cases else None
+
+
+def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
+    key, *lesser_keys = list_certificate_problem_keys(case)
+    ref = Ref(kind=ObjectKind.CERTIFICATE, name=case.id.key, owner=case.id.owner)
+    return Problem(
+        key=key,
+        code=case.condition.runbook_key,
+        subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=case.about),
+        severity=case.condition.severity,
+        outage_at=forecast.find_first_outage_time((), [ref.name]),
+        escalated_at=case.expired,
+        group="\0".join(("certificates", *case.cause)),
+        fix=fix,
+        facts=case,
+        describe=_describe,
+        needs_person=case.has_certificate and _needs_person(case.condition),
+        notified_as=build_certificate_notification_key(case),
+        supersedes=tuple(lesser_keys),
+    )
+
+
+def _needs_person(condition: CertificateCondition) -> bool:
+    if condition.code in _USER_CAUSED_CODES:
+        return False
+    if not condition.cause or condition.severity is Severity.BAD or condition.cure == FailureRecovery.PERSON:
+        return True
+    return condition.failures >= _TRANSIENT_FAILURE_THRESHOLD and condition.runbook_key not in ISSUER_ALERT_CAUSES
+
+
+def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+    group = CertificateCaseGroup(cases=select_facts(problems, CertificateCase))
+    return Alert(
+        key=problems[0].group_key,
+        severity=group.condition.severity,
+        title=_format_title(group),
+        detail=_describe_problem_group(group, reader),
+        page=_build_page_url(group),
+        runbook_key=group.condition.runbook_key,
+        supersedes=build_reminder_key(group.first) if group.first.about.renewer is Renewer.PERSON else "",
+    )
+
+
+def _format_title(group: CertificateCaseGroup) -> str:
+    """Name the certificates that are in the most urgent condition, and count the others."""
+    condition = group.condition
+    label = "Manual replacement needed" if condition.needs_replacement else get_condition_label(condition.code)
+    cases = [case for case in group.cases if case.condition.code is condition.code]
+    title = f"{label}: {format_truncated_name_list((case.title for case in cases), len(cases))}"
+    if len(cases) < group.count:
+        title += f" ({group.count - len(cases):,} more affected)"
+    return title
+
+
+def _build_page_url(group: CertificateCaseGroup) -> str:
+    """Return the page of a group's certificate, or the filtered list if the group has several."""
+    if len(group.certificate_cases) > 1:
+        return build_page_url("certificates", condition=list(group.counts_by_code), issuer=group.issuer, q=group.zone)
+    return build_certificate_page_url(group.first.id)
+
+
+def _describe_problem_group(group: CertificateCaseGroup, reader: Reader) -> str:
+    # A notification has no page around it that says which certificate "it" is.
+    expired_count = group.counts_by_code.get(ConditionCode.EXPIRED, 0)
+    expired = f"{group.first.title} has expired."
+    if expired_count > 1:
+        expired = f"{expired_count:,} certificates have expired."
+    sentence = group.condition.sentence.replace(EXPIRED_SENTENCE, expired)
+    text = f"{sentence}\n{group.condition.render_advice(is_admin=reader.is_admin)}".strip()
+    if group.count == 1:
+        return text
+    origin = f" from {group.issuer}" if group.issuer else ""
+    names = format_truncated_name_list((case.title for case in group.cases), group.count)
+    return f"{text}\n\nCertificates{origin}: {names}"

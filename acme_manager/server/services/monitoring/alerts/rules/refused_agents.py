@@ -1,0 +1,46 @@
+"""The rule for agents that are refused repeatedly, although no host's status says so."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.server.services.hosts.status.refusal import find_refusal
+from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_ALERT_KEY = "refused agents"
+_MAX_LISTED_ADDRESSES = 10
+
+
+async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
+    """Return one warning for all refused agents, except for the agents whose hosts have an alert of their own."""
+    agents = state.sources.context.refused_agents.list_agents()
+    token_ids = {agent.token_id for agent in agents}
+    hosts_by_token = defaultdict[str, list[str]](list)
+    alerted_token_ids = set[str]()
+    for token_id in token_ids:
+        async for host in CooperativeIterator(state.sources.reports.list_reports_sent_with_token(token_id)):
+            if token_id in host.former_senders:
+                continue
+            hosts_by_token[token_id].append(host.report.host)
+            if find_refusal(host, state.cluster_state.tokens, state.now):
+                alerted_token_ids.add(token_id)
+    agents = [agent for agent in agents if agent.token_id not in alerted_token_ids]
+    if not agents:
+        return ()
+    hosts_by_address = defaultdict[str, set[str]](set)
+    for agent in agents:
+        hosts_by_address[agent.address].update(hosts_by_token[agent.token_id])
+    addresses = [
+        f"{address} (names the token of {format_truncated_name_list(sorted(hosts))})" if hosts else address
+        for address, hosts in list(hosts_by_address.items())[:_MAX_LISTED_ADDRESSES]
+    ]
+    reason = f"The requests come from {', '.join(addresses)}"
+    if len(hosts_by_address) > len(addresses):
+        reason += ", and from further addresses"
+    since = from_unix_milliseconds(agents[0].first_at)
+    return [Problem(key=_ALERT_KEY, code=_ALERT_KEY, reason=reason, since=since, fix=Fix("hosts"))]

@@ -1,0 +1,79 @@
+"""An upgrade during an incident repeats no notification, resolves no alert, and ends no silence.
+
+The data files have what the releases with storage formats 27 and 28 stored during an incident: without silences, and
+with each half of the alerts silenced. Never regenerate the files.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from acme_manager.domain.alerts.silence import Silence
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.notifications.state import NotificationState
+from acme_manager.server.services.monitoring.notifications.history import SENT_NOTIFICATIONS
+from tests.unit.server.services.monitoring.notifications.incident import (
+    start_incident,
+    start_incident_with_unrenewable_certificates,
+)
+from tests.unit.server.services.monitoring.notifications.site import open_site
+
+
+class StoredIncident(msgspec.Struct):
+    history: dict[str, NotificationState]
+    silences: list[Silence]
+
+
+def load_incidents(data_format: int) -> list[StoredIncident]:
+    path = Path(__file__).parents[5] / "data" / f"incident_format_{data_format}.json"
+    return msgspec.json.decode(path.read_bytes(), type=list[StoredIncident])
+
+
+START_BY_FORMAT = {27: start_incident, 28: start_incident_with_unrenewable_certificates}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("data_format", START_BY_FORMAT)
+@pytest.mark.parametrize("variant", range(3))
+async def test_upgrade_sends_nothing_and_keeps_all_silences(data_format, variant, monkeypatch):
+    stored = load_incidents(data_format)[variant]
+    async with open_site(monkeypatch) as site:
+        START_BY_FORMAT[data_format](site)
+        await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).edit("", lambda _: stored.history)
+        for silence in stored.silences:
+            await site.api.services.silencer.store.save(silence)
+        await site.restart()
+        for _ in range(2):
+            await site.dispatch(minutes=5)
+            assert site.sent == []
+        assert len(await site.call("GET", "silences")) == len(stored.silences)
+
+
+@pytest.mark.parametrize("data_format", START_BY_FORMAT)
+async def test_ids_digests_and_levels_are_those_of_the_earlier_release(data_format, monkeypatch):
+    silences = [silence for stored in load_incidents(data_format) for silence in stored.silences]
+    earlier_ids = {silence.alert_id for silence in silences}
+    async with open_site(monkeypatch) as site:
+        START_BY_FORMAT[data_format](site)
+        assert [alert["title"] for alert in await site.call("GET", "alerts") if alert["id"] not in earlier_ids] == []
+        problems = await site.api.services.alerts.collector.list_all_problems()
+    levels = {
+        digest: subject.level
+        for subject in problems.iter_silence_subjects(problems.problems)
+        for digest in subject.former_digests or [subject.digest]
+    }
+    assert levels == {digest: level for silence in silences for digest, level in silence.levels.items()}
+
+
+async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
+    monkeypatch.setattr(formats, "ALERT_LEVELS", formats.NEWEST + 1)
+    async with open_site(monkeypatch) as site:
+        start_incident(site)
+        await site.silence("revoked.test")
+        assert await site.dispatch()
+        history = await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).reread("")
+        stored = msgspec.json.encode([history, site.api.services.silencer.store.list_active()]).decode()
+        assert not [field for field in ("rank", "cause", "outages", "includes_consequences") if f'"{field}"' in stored]
