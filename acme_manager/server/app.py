@@ -365,7 +365,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         register_process_tasks(deps)
         _register_rollout_tasks(deps, services.health.checker, storage, embedded)
         register_clock_monitor(deps, storage.estimate_server_time, services.renewal.scheduler.wakeup.notify)
-        services.private_cas.register_background_tasks(storage.get_pki_engine)
+        services.features.private_cas.register_background_tasks(storage.get_pki_engine)
         probe_forwarding = partial(services.health.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
         tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe_forwarding)
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)

@@ -277,7 +277,7 @@ async def _know(node: app.RunningServer, number: int) -> None:
     """Wait until a node has all certificates, and rows for its pages."""
     while True:
         with suppress(StorageUnavailable):
-            if (await node.services.catalogue.certificates.build_overview(ALL_CERTIFICATES)).total >= number:
+            if (await node.services.monitoring.catalogue.certificates.build_overview(ALL_CERTIFICATES)).total >= number:
                 return
         await trio.sleep(_PAUSE)
 

@@ -172,7 +172,7 @@ async def bench_requests(certificates: int) -> None:
     async with open_server(clock=clock) as server:
         seed(server.api, certificates)
         clock.at += timedelta(minutes=1)
-        await server.api.services.catalogue.certificates.build_overview(ALL_CERTIFICATES)
+        await server.api.services.monitoring.catalogue.certificates.build_overview(ALL_CERTIFICATES)
         gc.freeze()  # like a server that has loaded its state
         gc.set_threshold(*_THRESHOLDS)
         for request in (*large(server.api), *reads(server.api), *reads(server.api)):

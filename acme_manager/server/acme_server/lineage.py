@@ -324,7 +324,7 @@ class SupersededCertificateCleaner:
     async def delete_lapsed_certificates(self) -> None:
         """Delete the long-expired certificates that working clients have dropped. Raises the errors of deleting."""
         now = self.services.clock.certainly_passed_time()
-        catalogue = self.services.catalogue.certificates
+        catalogue = self.services.monitoring.catalogue.certificates
         async for certificate in self.state.certificates.iter_records_cooperatively():
             validity = get_validity_period(certificate) if certificate.renewer is Renewer.CLIENT else None
             if validity is None or now < validity.end + LAPSE_PERIOD:

@@ -54,7 +54,7 @@ def check_server_rate_limit(
         fetch.at >= existing.issued_at for fetch in services.activity.fetches.latest_fetches(existing.id)
     )
     try:
-        services.client_orders.check_rate_limits(caller, requested, fetched=fetched)
+        services.features.client_orders.check_rate_limits(caller, requested, fetched=fetched)
     except RateLimited as error:
         if error.retry_after > MAX_RATE_LIMIT_WAIT_SECONDS:
             message = f"this server's own order limit is reached: {error}"

@@ -433,7 +433,7 @@ class AcmeOrderProcessor:
         self._issuers = issuers
         self._order_service = order_service
         self._orders = order_service.orders
-        self._client_orders = order_service.services.client_orders
+        self._client_orders = order_service.services.features.client_orders
         self._certificates = order_service.services.certificates.actions
         self._finished_orders = Counter(
             f"{METRIC}_acme_server_orders",

@@ -102,7 +102,9 @@ class FirstPredictedOutage:
 
 async def build_overview_for_grouping(viewer: Viewer) -> DashboardOverview:
     """Return the overview of the viewer's certificates, with enough problems to group the problems by cause."""
-    return await current_services().catalogue.certificates.build_overview(viewer.read_access, max_problems=MAX_PROBLEMS)
+    return await current_services().monitoring.catalogue.certificates.build_overview(
+        viewer.read_access, max_problems=MAX_PROBLEMS
+    )
 
 
 async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
@@ -111,7 +113,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     budgets = report_issuer_budgets(app_services.limits.budgets)
     if not viewer.sees_all:  # the names may be other owners' domains
         budgets = {name: budget.without_names() for name, budget in budgets.items()}
-    collector = app_services.alerts.collector
+    collector = app_services.monitoring.alerts.collector
     reader = build_reader(viewer)
     problems, health, forecast = await collector.assess(reader, overview)
     alerts = limit_host_alerts(await problems.build_alerts(reader))
@@ -129,7 +131,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
 def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
     """Count the alerts, and keep the result for `count_visible_alerts`."""
     count = AlertCount(len(visible.alerts), compute_overall_severity(visible))
-    current_services().alerts.recent_counts.put(_build_count_key(viewer), count)
+    current_services().monitoring.alerts.recent_counts.put(_build_count_key(viewer), count)
     return count
 
 
@@ -141,10 +143,10 @@ async def count_visible_alerts(viewer: Viewer) -> AlertCount:
     services = current_services()
     hosts = await services.hosts.catalogue.count_hosts(ALL_CERTIFICATES)
     is_large = services.certificates.actions.count_all() + hosts.total > _MAX_OBJECTS_FOR_FRESH_COUNT
-    recent = services.alerts.recent_counts.get(_build_count_key(viewer))
+    recent = services.monitoring.alerts.recent_counts.get(_build_count_key(viewer))
     if recent is not None and (is_large or recent.total > _MAX_ALERTS_FOR_FRESH_COUNT):
         return recent
-    overview = await services.catalogue.certificates.build_overview(viewer.read_access)
+    overview = await services.monitoring.catalogue.certificates.build_overview(viewer.read_access)
     return remember_alert_count(viewer, await collect_visible_alerts(viewer, overview))
 
 
@@ -217,7 +219,7 @@ async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: Pred
         for part in (alert, *alert.consequences[:MAX_LISTED_CONSEQUENCES])
         if not is_about_certificates(part)
     )
-    services = current_services().alerts
+    services = current_services().monitoring.alerts
     return await explain_outage(services.collector, services.obstacles, outage, summaries, build_reader(viewer))
 
 
@@ -232,7 +234,7 @@ def compute_overall_severity(visible: VisibleAlerts) -> Severity:
 
 async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation, BulkOperationProgress]]:
     """Return the running and paused bulk operations with their progress; none for a single owner."""
-    service = current_services().operations
+    service = current_services().features.bulk.operations
     operations = service.list_operations() if viewer.sees_all else ()
     return [
         (operation, await service.get_progress(operation)) for operation in operations if not operation.state.is_final
@@ -293,7 +295,7 @@ async def dismiss_follow_up_with_audit(viewer: Viewer, alert: ActiveAlert) -> No
     if not isinstance(facts, FollowUpFacts):
         raise Conflict("this alert can't be dismissed: the alert ends when its cause is fixed")
     current_request().set_audit_detail(alert.summary.title)
-    await current_services().alerts.follow_ups.dismiss(facts.id)
+    await current_services().monitoring.alerts.follow_ups.dismiss(facts.id)
 
 
 def rank_alert_urgency(alert: ActiveAlert, forecast: OutageForecast) -> tuple[bool, float, int]:
@@ -355,7 +357,9 @@ async def find_issuer_to_leave(viewer: Viewer, alert: ActiveAlert) -> str:
 
 
 async def _has_certificates(issuer: str) -> bool:
-    page = await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))
+    page = await current_services().monitoring.catalogue.certificates.query_page(
+        ALL_CERTIFICATES, CatalogueQuery(limit=1)
+    )
     return bool(page.facets.issuers.get(issuer))
 
 

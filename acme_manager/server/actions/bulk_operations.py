@@ -129,7 +129,7 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
     request.audit_detail = describe_list_change(params.add, params.remove)
     if params.preview:
         request.skip_audit_as_unchanged()
-    result = await services.metadata_changes.change_labels(params, audit_change)
+    result = await services.features.bulk.metadata_changes.change_labels(params, audit_change)
     request.audit_detail += f"; changed: {result.changed} of {result.selected} selected; {_describe_filters(params)}"
     request.failure = result.error_summary
     return result
@@ -166,7 +166,7 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     audit_transfer = partial(current_services().audit.record_move, TRANSFER_ACTION, status=200, **sender)
     if params.preview:
         request.skip_audit_as_unchanged()
-    result = await current_services().metadata_changes.transfer_certificates(params, audit_transfer)
+    result = await current_services().features.bulk.metadata_changes.transfer_certificates(params, audit_transfer)
     request.failure = result.error_summary
     if not (params.preview or result.failed):
         request.skip_audit_as_recorded()
@@ -182,7 +182,7 @@ async def start_bulk_operation_with_audit(
     and the number of certificates.
     """
     request = current_request()
-    operations = current_services().operations
+    operations = current_services().features.bulk.operations
     readers = await operations.list_tokens_reading_new_keys(kind, params)
     tokens_to_revoke = [token for token in readers if token.id in params.end_tokens]
     created_by = f"{describe_operation_creator()}, request {request.request_id}"
@@ -204,7 +204,7 @@ async def build_bulk_operation_response(operation: BulkOperation, **extra_fields
     """Return the API response for a bulk operation, with its progress."""
     now = current_services().clock.now()
     issued_before = operation.selector.issued_before
-    progress = await current_services().operations.get_progress(operation)
+    progress = await current_services().features.bulk.operations.get_progress(operation)
     return build_struct_from_attributes(
         BulkOperationResponse,
         progress,
@@ -217,7 +217,7 @@ async def build_bulk_operation_response(operation: BulkOperation, **extra_fields
         reason=operation.reason.name if operation.reason else None,
         started_at=from_unix_milliseconds(operation.started_at),
         ended_at=from_unix_milliseconds(operation.ended_at) if operation.ended_at else None,
-        outcome=current_services().drills.compute_outcome(operation) if operation.share else None,
+        outcome=current_services().features.bulk.drills.compute_outcome(operation) if operation.share else None,
         until=from_unix_milliseconds(operation.until) if operation.until else None,
         per_hour=progress.compute_hourly_rate(operation, now),
         estimated_end=progress.estimate_completion_time(operation, now),

@@ -73,7 +73,7 @@ async def search_discovered_certificates(
     """Return the visible certificates that match a search text, and the filters that are given."""
     viewer.require_login()
     query = parse_global_query(text)
-    certificates = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    certificates = await current_services().features.discovery.list_visible_certificates(viewer.read_access)
     if query.terms:
         certificates = [
             certificate
@@ -132,7 +132,9 @@ def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
 async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEntry]) -> Response:
     """Return discovered certificates as a CSV download."""
     rows = [
-        _build_discovery_csv_row(current_services().discovery.reclassify_for_viewer(certificate, viewer.read_access))
+        _build_discovery_csv_row(
+            current_services().features.discovery.reclassify_for_viewer(certificate, viewer.read_access)
+        )
         async for certificate in CooperativeIterator(certificates)
     ]
     return make_csv_download("discovered-certificates", _CSV_COLUMNS, rows)
@@ -141,7 +143,7 @@ async def make_discovery_csv(viewer: Viewer, certificates: Iterable[DiscoveryEnt
 async def _find_certificate_to_change(viewer: Viewer, scope: Scope, certificate_id: str) -> DiscoveryEntry:
     is_member = bool(viewer.auditor and viewer.owner)  # sees everything, but acts only for the owner
     access = CertificateAccessFilter(viewer.owner, viewer.names) if is_member else viewer.read_access
-    discovered = await current_services().discovery.get_discovered_certificate(access, certificate_id)
+    discovered = await current_services().features.discovery.get_discovered_certificate(access, certificate_id)
     current_request().set_audit_subject(Ref(kind=ObjectKind.DISCOVERED_CERTIFICATE, name=discovered.about.names))
     viewer.require_scope(scope, viewer.owner, discovered.about.names)
     current_request().audit_fields = {
@@ -160,7 +162,7 @@ async def assign_discovered_certificate(viewer: Viewer, certificate_id: str, own
     if owner:
         current_services().certificate_moves.check_new_owner(owner, "owner")
     current_request().set_audit_detail(describe_field_changes({"owner": discovered.assigned_owner}, {"owner": owner}))
-    await current_services().discovery.assign_owner(certificate_id, owner)
+    await current_services().features.discovery.assign_owner(certificate_id, owner)
 
 
 def can_delete_discovered_certificate(viewer: Viewer, entry: DiscoveryEntry) -> bool:
@@ -179,7 +181,9 @@ async def delete_discovered_certificate(viewer: Viewer, certificate_id: str) -> 
         )
     fields = {"serial": discovered.about.serial, "issuer": discovered.about.issuer}
     current_request().set_audit_detail(describe_field_changes(None, fields))
-    await current_services().discovery.delete_certificate(certificate_id, None if viewer.admin else viewer.owner)
+    await current_services().features.discovery.delete_certificate(
+        certificate_id, None if viewer.admin else viewer.owner
+    )
 
 
 async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, reason: str, until: str) -> None:
@@ -188,7 +192,7 @@ async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, rea
     request = current_request()
     end = parse_timestamp(until, UTC)
     request.set_audit_detail(f"{reason}, until {until}")
-    await current_services().discovery.ignore_certificate(
+    await current_services().features.discovery.ignore_certificate(
         discovered, reason, request.actor_display_name, int(end.timestamp()) if end else 0
     )
 
@@ -205,7 +209,7 @@ async def import_discovered_certificates(
         PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
     )
     _audit_import(report)
-    await current_services().discovery.record_submission(viewer.owner, report, reporter=reporter)
+    await current_services().features.discovery.record_submission(viewer.owner, report, reporter=reporter)
     return len(report.found)
 
 

@@ -85,7 +85,7 @@ async def summarize_dns_setup(viewer: Viewer, query: str) -> DnsSetupSummary:
     sources |= {plugin.name: "plugin" for plugin in config.common.plugins if plugin.type == DNS}
     credential_sets = sorted(config.dns_credentials.values(), key=_name)
     is_usable_issuer = make_issuer_filter(viewer.token)
-    overview = await app_services.catalogue.certificates.build_overview(viewer.read_access)
+    overview = await app_services.monitoring.catalogue.certificates.build_overview(viewer.read_access)
     visible = await collect_visible_alerts(viewer, overview)
     problem_groups = [
         group for group in visible.list_certificate_groups() if group.condition.remedy is ConditionRemedy.DNS

@@ -100,7 +100,7 @@ async def import_endpoints(viewer: Viewer, params: ImportEndpointsParams) -> End
 
 
 async def _read_rows(viewer: Viewer, owner: str, params: ImportEndpointsParams) -> list[_Row]:
-    registry = current_services().endpoints.registry
+    registry = current_services().features.endpoints.registry
     rows = []
     first_lines: dict[str, int] = {}  # by endpoint key
     async for listed in CooperativeIterator(await trio.to_thread.run_sync(read_address_list, params.text)):
@@ -134,7 +134,7 @@ async def _read_rows(viewer: Viewer, owner: str, params: ImportEndpointsParams) 
 
 async def _apply_address_policy(viewer: Viewer, rows: Sequence[_Row]) -> None:
     """Add the LAN addresses to confirm, and skip the IP addresses that the server may not check."""
-    services = current_services().endpoints
+    services = current_services().features.endpoints
     new_rows = {row.endpoint: row for row in rows if row.endpoint and not row.skipped}
     unconfirmed = await services.confirmations.find_unconfirmed(list(new_rows), is_admin=viewer.admin)
     async for endpoint, row in CooperativeIterator(new_rows.items()):

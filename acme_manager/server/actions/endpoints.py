@@ -54,14 +54,14 @@ class MonitorCertificateParams:
 def find_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:
     """Return a visible endpoint. Raises NotAuthenticated and NotFound."""
     viewer.require_login()
-    return current_services().endpoints.registry.get_status(viewer.read_access, endpoint_id)
+    return current_services().features.endpoints.registry.get_status(viewer.read_access, endpoint_id)
 
 
 async def search_endpoints(viewer: Viewer, text: str, owner: str, certificate_key: str) -> list[EndpointStatus]:
     """Return the visible endpoints that match a search text, and the filters that are not empty."""
     viewer.require_login()
     terms = parse_search_terms(text)
-    statuses = await current_services().endpoints.registry.list_statuses(viewer.read_access)
+    statuses = await current_services().features.endpoints.registry.list_statuses(viewer.read_access)
     return [
         status
         async for status in CooperativeIterator(statuses)
@@ -79,7 +79,7 @@ def _build_search_text(status: EndpointStatus) -> str:
 
 def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:
     """Return the visible endpoints of a managed certificate, the worst health first."""
-    registry = current_services().endpoints.registry
+    registry = current_services().features.endpoints.registry
     statuses = registry.list_current_statuses_of_certificate(certificate_key)
     deployments = (status for status in statuses if is_visible_deployment(viewer, certificate_key, status))
     return sorted(deployments, key=lambda status: status.sort_key)
@@ -89,7 +89,7 @@ def is_visible_deployment(viewer: Viewer, certificate_key: str, status: Endpoint
     """Return True if an endpoint is a deployment of a certificate, and the viewer may see the endpoint."""
     if viewer.public or not status.is_deployment_of(certificate_key):
         return False
-    return current_services().endpoints.registry.is_accessible(status.endpoint, viewer.read_access)
+    return current_services().features.endpoints.registry.is_accessible(status.endpoint, viewer.read_access)
 
 
 def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> CertificateId | None:
@@ -102,7 +102,7 @@ def find_visible_certificate_id(viewer: Viewer, certificate_key: str) -> Certifi
 
 def can_change_endpoint(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> bool:
     """Return whether the viewer has a scope for an endpoint that the viewer's restrictions don't exclude."""
-    registry = current_services().endpoints.registry
+    registry = current_services().features.endpoints.registry
     return viewer.has_scope(scope, endpoint.owner) and registry.is_accessible(endpoint, viewer.write_access)
 
 
@@ -111,7 +111,7 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
 
     Raises AccessDenied, NotFound, InvalidRequest and the errors of `EndpointStore.save`.
     """
-    services = current_services().endpoints
+    services = current_services().features.endpoints
     owner = resolve_owner(viewer, params.owner)
     certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
     endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
@@ -158,7 +158,7 @@ async def ensure_monitored(viewer: Viewer, endpoint: MonitoredEndpoint) -> str:
     An agent's endpoint for the same address counts. Raises the errors of `save_endpoint`.
     """
     services = current_services()
-    registry = services.endpoints.registry
+    registry = services.features.endpoints.registry
     for saved in registry.endpoints.records_of_owner(endpoint.owner):
         if (saved.address, saved.requested_name) == (endpoint.address, endpoint.requested_name):
             registry.require_access(saved, viewer.read_access)
@@ -176,7 +176,7 @@ async def add_endpoints_with_audit(viewer: Viewer, requested: Sequence[Monitored
     """Add new endpoints of one owner, each with its own audit entry. Raises the errors of `save_endpoint`."""
     services = current_services()
     endpoints = await _authorize_endpoints(viewer, requested)
-    await services.endpoints.store.save(endpoints[0].owner, endpoints, may_confirm=viewer.admin)
+    await services.features.endpoints.store.save(endpoints[0].owner, endpoints, may_confirm=viewer.admin)
     for endpoint in endpoints:
         services.audit.record_action(
             action="endpoint.change",
@@ -236,14 +236,14 @@ async def monitor_certificate(
         "confirmed_addresses": params.confirmed_addresses,
     }
     current_request().set_audit_detail(describe_field_changes(None, fields))
-    await current_services().endpoints.store.save(certificate.owner, endpoints, may_confirm=viewer.admin)
+    await current_services().features.endpoints.store.save(certificate.owner, endpoints, may_confirm=viewer.admin)
     return [find_endpoint(viewer, endpoint.id) for endpoint in endpoints], skipped
 
 
 async def check_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:
     """Check an endpoint now, or have its agent check it soon. Raises NotFound, AccessDenied and RateLimited."""
     endpoint = _find_endpoint_to_change(viewer, Scope.UPDATE, endpoint_id)
-    await current_services().endpoints.checker.check_now(endpoint)
+    await current_services().features.endpoints.checker.check_now(endpoint)
     return find_endpoint(viewer, endpoint_id)
 
 
@@ -251,7 +251,7 @@ async def remove_endpoint(viewer: Viewer, endpoint_id: str) -> None:
     """Stop monitoring an endpoint. Raises NotFound, AccessDenied and the errors of `EndpointStore`."""
     endpoint = _find_endpoint_to_change(viewer, Scope.DELETE, endpoint_id)
     current_request().set_audit_detail(describe_field_changes(None, _get_audit_fields(endpoint)))
-    await current_services().endpoints.store.remove(endpoint)
+    await current_services().features.endpoints.store.remove(endpoint)
 
 
 def _find_endpoint_to_change(viewer: Viewer, scope: Scope, endpoint_id: str) -> MonitoredEndpoint:
@@ -287,7 +287,7 @@ def resolve_owner(viewer: Viewer, requested_owner: str) -> str:
 
 async def _authorize_endpoints(viewer: Viewer, requested: Sequence[MonitoredEndpoint]) -> list[MonitoredEndpoint]:
     """Return the endpoints with their confirmed addresses, if the viewer may save them, and the server check them."""
-    services = current_services().endpoints
+    services = current_services().features.endpoints
     async for endpoint in CooperativeIterator(requested):
         services.registry.require_access(endpoint, viewer.write_access)
     endpoints = await services.confirmations.apply(requested, is_admin=viewer.admin)
@@ -298,7 +298,7 @@ async def _authorize_endpoints(viewer: Viewer, requested: Sequence[MonitoredEndp
 
 
 def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
-    services = current_services().endpoints
+    services = current_services().features.endpoints
     saved = services.registry.endpoints.get(endpoint.key)
     is_edit = saved is not None
     if saved == endpoint:  # a repeated request, which may have added or edited the endpoint
@@ -308,7 +308,7 @@ def _authorize_save(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
 
 
 def _require_permission(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoint) -> None:
-    current_services().endpoints.registry.require_access(endpoint, viewer.write_access)
+    current_services().features.endpoints.registry.require_access(endpoint, viewer.write_access)
     viewer.require_scope(scope, endpoint.owner, endpoint.qualified_title)
 
 

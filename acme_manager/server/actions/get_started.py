@@ -68,7 +68,7 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ),
         ChecklistStep.CERTIFICATE: has_user_certificates(),
         ChecklistStep.HOST: await _has_verified_host(),
-        ChecklistStep.NOTIFICATIONS: services.notifier.has_receiver_for_all_alerts,
+        ChecklistStep.NOTIFICATIONS: services.monitoring.notifier.has_receiver_for_all_alerts,
         ChecklistStep.BACKUP: services.backups.status.is_set_up,
     }
     # After the setup, a failure is an incident, which must not bring the checklist back.

@@ -15,7 +15,7 @@ from acme_manager.server.services.monitoring.alerts.health.health_report import 
 
 async def report_visible_health(viewer: Viewer) -> HealthReport:
     """Return the health of all that the viewer may see. Raises StillStarting."""
-    return await current_services().alerts.collector.report_health(build_reader(viewer))
+    return await current_services().monitoring.alerts.collector.report_health(build_reader(viewer))
 
 
 async def list_visible_problems(viewer: Viewer, level: str, kind: str) -> Sequence[KeyedRow[ProblemRow]]:
@@ -26,4 +26,4 @@ async def list_visible_problems(viewer: Viewer, level: str, kind: str) -> Sequen
 
 def make_health_adapter(viewer: Viewer) -> Callable[[Health], Health]:
     """Return a function that writes health for the viewer. The function also works while a response is streamed."""
-    return partial(current_services().alerts.obstacles.adapt_health, reader=build_reader(viewer))
+    return partial(current_services().monitoring.alerts.obstacles.adapt_health, reader=build_reader(viewer))

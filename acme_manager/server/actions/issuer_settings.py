@@ -216,7 +216,7 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     issuer = _find_issuer(name)
     if issuer.type != ACME:
-        await services.private_cas.set_up_builtin_ca()
+        await services.features.private_cas.set_up_builtin_ca()
     services.issuer_health.clear_order_failure(name)
     health = await services.health.issuers.check_issuer(name, services.issuers.get(name), fail_fast=True)
     steps = []

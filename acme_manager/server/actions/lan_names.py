@@ -34,7 +34,7 @@ class ConfirmLanNamesParams:
 
 async def preview_lan_names(viewer: Viewer, certificate: Certificate) -> list[LanName]:
     """Return the LAN names that a page offers for confirmation: none unless the viewer is an administrator."""
-    return await current_services().endpoints.lan_names.preview(certificate) if viewer.admin else []
+    return await current_services().features.endpoints.lan_names.preview(certificate) if viewer.admin else []
 
 
 async def list_unconfirmed_certificates(
@@ -64,4 +64,6 @@ async def confirm_lan_names(viewer: Viewer, params: ConfirmLanNamesParams) -> li
         "hosts": params.names,
     }
     current_request().set_audit_detail(describe_field_changes(None, fields))
-    return await current_services().endpoints.lan_names.confirm(certificate, params.names, params.confirmed_addresses)
+    return await current_services().features.endpoints.lan_names.confirm(
+        certificate, params.names, params.confirmed_addresses
+    )

@@ -98,7 +98,7 @@ class ReceiverParams:
 
 async def find_receiver(name: str) -> NotificationReceiver:
     """Return a receiver from storage or `config.yml`. Raises NotFound."""
-    for receiver in await current_services().notifier.load_definitions():
+    for receiver in await current_services().monitoring.notifier.load_definitions():
         if receiver.name == name:
             return receiver
     raise NotFound(
@@ -109,7 +109,7 @@ async def find_receiver(name: str) -> NotificationReceiver:
 async def send_test_with_audit(name: str) -> NotificationAttempt:
     """Send a test notification, and return the result. Raises NotFound, or Conflict for a paused receiver."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
-    attempt = await current_services().notifier.send_test_message(name, current_services().instance_id)
+    attempt = await current_services().monitoring.notifier.send_test_message(name, current_services().instance_id)
     current_request().failure = attempt.failure
     return attempt
 
@@ -133,9 +133,9 @@ async def save_receiver_with_audit(
             all_errors = [*list_receiver_name_errors(name), *error.validation_errors]
             raise InvalidRequest(str(error), error.where, all_errors) from None
 
-    receiver = await current_services().receivers.save_receiver(name, build_receiver)
+    receiver = await current_services().monitoring.receivers.save_receiver(name, build_receiver)
     if previous is None or (previous.to, previous.signing_secret) != (receiver.to, receiver.signing_secret):
-        current_services().notifier.forget_receiver(name)
+        current_services().monitoring.notifier.forget_receiver(name)
     current_request().set_audit_detail(describe_save(_describe_change(previous, receiver), is_new=previous is None))
     return receiver, previous is None
 
@@ -152,23 +152,23 @@ async def set_receiver_paused_with_audit(name: str, *, paused: bool) -> StoredRe
             )
         return attrs.evolve(current, paused=paused)
 
-    receiver = await current_services().receivers.save_receiver(name, build_receiver)
+    receiver = await current_services().monitoring.receivers.save_receiver(name, build_receiver)
     if paused:
-        current_services().notifier.forget_receiver(name)
+        current_services().monitoring.notifier.forget_receiver(name)
     return receiver
 
 
 async def delete_receiver_with_audit(name: str) -> None:
     """Delete a receiver, and record its settings in the audit log. Raises the errors of `ReceiverStore`."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.RECEIVER, name=name))
-    receiver = await current_services().receivers.delete_receiver(name)
-    current_services().notifier.forget_receiver(name)
+    receiver = await current_services().monitoring.receivers.delete_receiver(name)
+    current_services().monitoring.notifier.forget_receiver(name)
     current_request().set_audit_detail(_describe_change(None, receiver))
 
 
 def build_receiver_response(receiver: NotificationReceiver) -> ReceiverResponse:
     """Return a receiver's settings without secrets, and its last delivery."""
-    last_attempt = current_services().notifier.get_last_attempt(receiver.name)
+    last_attempt = current_services().monitoring.notifier.get_last_attempt(receiver.name)
     return ReceiverResponse(
         name=receiver.name,
         source="storage" if isinstance(receiver, StoredReceiver) else "config",

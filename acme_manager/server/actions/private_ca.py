@@ -57,9 +57,9 @@ async def revoke_private_ca_certificate(issuer: str, params: PrivateCaRevokePara
     if bool(params.serial) == bool(params.certificate):
         raise InvalidRequest("give either the serial number or the certificate (PEM) to revoke, but not both", "serial")
     if params.certificate:
-        revoked = await current_services().private_cas.revoke_pem(issuer, params.certificate)
+        revoked = await current_services().features.private_cas.revoke_pem(issuer, params.certificate)
     else:
-        revoked = await current_services().private_cas.revoke_serial(issuer, params.serial, force=params.force)
+        revoked = await current_services().features.private_cas.revoke_serial(issuer, params.serial, force=params.force)
     request.set_audit_detail(f"serial {revoked.serial} {revoked.subject}".strip())
     request.audit_fields = {"serial": normalize_serial(revoked.serial), "issuer": issuer}
     return revoked
@@ -70,16 +70,16 @@ async def retire_root_with_audit(issuer: str, params: RetireRootParams) -> None:
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=issuer))
     if params.lost:
-        fingerprint = await current_services().private_cas.retire_lost_root(issuer, params.fingerprint)
+        fingerprint = await current_services().features.private_cas.retire_lost_root(issuer, params.fingerprint)
         request.set_audit_detail(f"lost root {fingerprint}")
         return
-    root = await current_services().private_cas.retire_root(issuer, params.fingerprint, force=params.force)
+    root = await current_services().features.private_cas.retire_root(issuer, params.fingerprint, force=params.force)
     request.set_audit_detail(f"{root.name} {root.fingerprint}")
 
 
 async def build_root_certificate_responses(issuer: str) -> list[RootCertificateResponse]:
     """Return the roots of an issuer's CA, oldest first."""
-    authorities = (await current_services().private_cas.get(issuer).read_published()).authorities
+    authorities = (await current_services().features.private_cas.get(issuer).read_published()).authorities
     certificates = [authority.certificate for authority in authorities]
     signing_roots = {
         root for ca in authorities if ca.is_default for root in find_root_certificates(ca.certificate, certificates)

@@ -79,7 +79,7 @@ def build_silence_response(silence: Silence) -> SilenceResponse:
 
 def list_visible_silences(viewer: Viewer) -> Sequence[Silence]:
     """Return the silences that the viewer may read. Titles and reasons can name any certificate of their owner."""
-    silences = () if viewer.public else current_services().silences.list_active()
+    silences = () if viewer.public else current_services().monitoring.silences.list_active()
     return [silence for silence in silences if viewer.read_access.covers(OwnerData(silence.owner))]
 
 
@@ -101,7 +101,11 @@ async def find_silences_by_alert_id(viewer: Viewer, visible: VisibleAlerts) -> M
 
     An owner may learn only the expiry of an administrator's silence.
     """
-    silences = [silence for silence in current_services().silences.list_active() if silence.owner in {"", viewer.owner}]
+    silences = [
+        silence
+        for silence in current_services().monitoring.silences.list_active()
+        if silence.owner in {"", viewer.owner}
+    ]
     if viewer.public or not silences:
         return {}
     silences_by_alert_id = {}
@@ -151,21 +155,21 @@ async def silence_alert_with_audit(
         created_at=now,
         expires_at=now + parse_silence_duration(params.duration),
         levels=record_levels(subjects),
-        refs=services.silences.resolve_refs(subjects),
+        refs=services.monitoring.silences.resolve_refs(subjects),
         includes_consequences=True,
     )
     await services.access.tokens.scanner.reject_credentials_in_fields({"reason": (silence.reason,)})
     request.set_audit_subject(Ref(kind=ObjectKind.SILENCE, name=silence.id))
     request.audit_fields = {"alert_title": silence.title}
     request.set_audit_detail(f"until {format_utc_time(silence.expires_at)} ({silence.reason}): {silence.title}")
-    await services.silences.save(silence)
+    await services.monitoring.silences.save(silence)
     return silence
 
 
 async def end_silence_with_audit(viewer: Viewer, silence_id: str) -> None:
     """End a silence now. Raises NotFound, Unavailable, and the errors of missing rights."""
     _require_silence_manager(viewer, viewer.owner)
-    store = current_services().silences
+    store = current_services().monitoring.silences
     await store.collection.reread(silence_id)
     silence = next((silence for silence in list_visible_silences(viewer) if silence.id == silence_id), None)
     if silence is None:

@@ -212,7 +212,7 @@ async def list_operations() -> Response:
     Returns all unfinished operations and the last 50 finished operations, newest first.
     """
     pager = Pager()
-    page = await pager.select(current_services().operations.list_operations, get_operation_sort_key)
+    page = await pager.select(current_services().features.bulk.operations.list_operations, get_operation_sort_key)
     return pager.build_response(page, [await build_bulk_operation_response(operation) for operation in page.rows])
 
 
@@ -220,7 +220,9 @@ async def list_operations() -> Response:
 @describe_admin_route({200: BulkOperationResponse}, problems=(401, 404, 503))
 async def get_operation(id: str) -> Response:
     """Show the progress of a bulk operation."""
-    return json_response(await build_bulk_operation_response(current_services().operations.get_operation(id)))
+    return json_response(
+        await build_bulk_operation_response(current_services().features.bulk.operations.get_operation(id))
+    )
 
 
 @routes.post("/<id>/pause", endpoint="pause")
@@ -260,7 +262,7 @@ async def abort_operation(id: str) -> Response:
 
 async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
     params = await read_json_body(OperationParams, strict=True)
-    operations = current_services().operations
+    operations = current_services().features.bulk.operations
     if params.preview:
         current_request().skip_audit_as_unchanged()
         return json_response(
@@ -287,7 +289,9 @@ async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
 async def _change_operation_state(operation_id: str, state: BulkOperationState) -> Response:
     current_request().set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=operation_id))
     return json_response(
-        await build_bulk_operation_response(await current_services().operations.change_state(operation_id, state))
+        await build_bulk_operation_response(
+            await current_services().features.bulk.operations.change_state(operation_id, state)
+        )
     )
 
 

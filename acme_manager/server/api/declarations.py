@@ -187,7 +187,7 @@ async def check_declarations() -> Response:
         params.deleted_certificates,
     )
     endpoints = await check_endpoint_declarations(
-        services.endpoints, checker, params.endpoints, params.deleted_endpoints
+        services.features.endpoints, checker, params.endpoints, params.deleted_endpoints
     )
     return json_response(
         DeclarationsCheckResponse(

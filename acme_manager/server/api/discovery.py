@@ -218,7 +218,7 @@ async def list_discovered_certificates() -> Response:
     page = await pager.select(list_matches, attrgetter("sort_key"))
     if query.format == "csv":
         return await make_discovery_csv(viewer, page.rows)
-    reclassify = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
+    reclassify = partial(current_services().features.discovery.reclassify_for_viewer, access=viewer.read_access)
     entries = (_encode_entry(reclassify(entry), query.nested_limit or None) for entry in page.rows)
     return pager.add_headers(page, stream_encoded_json_list(entries))
 
@@ -320,7 +320,7 @@ def _decode_file_content(params: ImportCertificatesParams) -> bytes:
 
 
 async def _build_certificate_response(viewer: Viewer, certificate_id: str) -> Response:
-    entry = await current_services().discovery.get_discovered_certificate(viewer.read_access, certificate_id)
+    entry = await current_services().features.discovery.get_discovered_certificate(viewer.read_access, certificate_id)
     return stream_encoded_json(_encode_entry(entry))
 
 

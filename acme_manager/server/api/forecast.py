@@ -55,7 +55,7 @@ async def read_forecast() -> Response:
     omitted if no error is expected within 90 days. With a token, the forecast covers the certificates that the token
     can see.
     """
-    collector = current_services().alerts.collector
+    collector = current_services().monitoring.alerts.collector
     caller = require_token_or_api_key()
     viewer = Viewer.from_token(caller) if caller else Viewer.from_api_key(require_api_key())
     forecast = await build_forecast(collector, await report_visible_health(viewer))
@@ -79,8 +79,8 @@ async def read_forecast() -> Response:
 
 async def _explain(viewer: Viewer, outage: PredictedOutage) -> Alert:
     """Return an outage's cause. Alerts take another pass over all certificates, so they are built only if needed."""
-    services = current_services().alerts
+    services = current_services().monitoring.alerts
     if outage.crl_issuer or (outage.obstacle and not services.obstacles.is_active(outage.obstacle)):
-        overview = await current_services().catalogue.certificates.build_overview(viewer.read_access)
+        overview = await current_services().monitoring.catalogue.certificates.build_overview(viewer.read_access)
         return await find_outage_cause(viewer, await collect_visible_alerts(viewer, overview), outage)
     return await explain_outage(services.collector, services.obstacles, outage, (), build_reader(viewer))

@@ -131,7 +131,7 @@ async def analyze_impact() -> Response:
     tokens = (params.tokens, params.end_tokens, params.token_updates)
     if any((*tokens, params.teams, params.issuer_updates, *server_settings)):
         viewer.require_admin_or_auditor()
-    private_cas = current_services().private_cas
+    private_cas = current_services().features.private_cas
     impacts = await _analyze_certificates(viewer, params.certificates, action, params.end_tokens)
     impacts += await _analyze_tokens(params.end_tokens, ImpactAction.REVOKE, impacts)
     impacts += [await _analyze_certificate_update(viewer, update) for update in params.certificate_updates]

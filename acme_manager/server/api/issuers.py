@@ -51,7 +51,7 @@ async def show_trust_bundle(name: str) -> Response:
 
     Returns the root certificates and the CRLs, in PEM, of an issuer of the type `vault-pki`.
     """
-    return json_response(await current_services().private_cas.get_trust_bundle(name))
+    return json_response(await current_services().features.private_cas.get_trust_bundle(name))
 
 
 @routes.get("/<name>/root.crt", endpoint="root")
@@ -61,7 +61,7 @@ async def download_root_certificate(name: str) -> Response:
 
     Returns one PEM file with a content type that makes phones, browsers and Windows offer to install it.
     """
-    bundle = await current_services().private_cas.get_trust_bundle(name)
+    bundle = await current_services().features.private_cas.get_trust_bundle(name)
     return Response(bundle.roots, content_type="application/x-x509-ca-cert")
 
 
@@ -73,7 +73,7 @@ async def download_crl_bundle(name: str) -> Response:
     Returns one PEM file with the certificate revocation lists of the roots and intermediates, for servers that verify
     client certificates. The CRLs expire, so download the file daily.
     """
-    bundle = await current_services().private_cas.get_trust_bundle(name)
+    bundle = await current_services().features.private_cas.get_trust_bundle(name)
     headers = {"Content-Disposition": 'attachment; filename="crl.pem"'}
     response = Response(bundle.revoked, headers=headers, content_type="application/x-pem-file")
     response.timeout = TRANSFER_TIMEOUT_SECONDS

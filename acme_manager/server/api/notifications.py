@@ -40,7 +40,7 @@ async def list_receivers() -> Response:
 
     async def respond() -> Response:
         return await paginate_as_json(
-            current_services().notifier.load_definitions,
+            current_services().monitoring.notifier.load_definitions,
             lambda receiver: (isinstance(receiver, StoredReceiver), receiver.name),
             build_receiver_response,
         )

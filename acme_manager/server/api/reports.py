@@ -137,7 +137,7 @@ async def get_inventory() -> Response:
     viewer = await require_viewer()
     if parse_query(InventoryQuery).format == "csv":
         return await make_inventory_csv(viewer)
-    inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
+    inventory = await current_services().monitoring.catalogue.certificates.build_crypto_inventory(viewer.read_access)
     managed = {weakness.code: weakness.count for weakness in inventory.weaknesses}
     discovered = await count_discovered_weaknesses(viewer)
     weaknesses = [
@@ -167,7 +167,7 @@ async def get_compliance_report() -> Response:
     and discovered certificate. A read-only admin API key is sufficient.
     """
     response_format = parse_query(ComplianceQuery).format
-    report = await current_services().compliance.build_report()
+    report = await current_services().monitoring.compliance.build_report()
     if response_format == "csv":
         return make_compliance_csv(report, _COMPLIANCE_FILE_STEM)
     if response_format == "cyclonedx":

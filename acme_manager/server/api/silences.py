@@ -30,7 +30,7 @@ async def list_silences() -> Response:
     The silence that expires first comes first. A token without restrictions sees the silences of its owner.
     """
     viewer = await require_viewer()
-    current_services().silences.collection.require_loaded()
+    current_services().monitoring.silences.collection.require_loaded()
     return json_response([build_silence_response(silence) for silence in list_visible_silences(viewer)])
 
 

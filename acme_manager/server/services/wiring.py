@@ -45,11 +45,7 @@ from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.features.acme_clients.orders import AcmeClientOrders
 from acme_manager.server.services.features.approvals.queued_requests import ApprovalRequestQueue
 from acme_manager.server.services.features.approvals.workflow import Approvals
-from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
-from acme_manager.server.services.features.bulk_operations.drills import ReplacementDrills
-from acme_manager.server.services.features.bulk_operations.key_compromise import KeyCompromiseActions
-from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.server.services.features.bulk_operations.wiring import (
     BulkServices,
     build_bulk_services,
@@ -129,59 +125,71 @@ _APPROVAL_QUEUE_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one fo
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
+class FeatureServices:
+    """The optional features."""
+
+    approvals: Approvals
+    bulk: BulkServices
+    migrations: MigrationServices
+    queued_requests: ApprovalRequestQueue
+    imports: ImportServices
+    private_cas: PrivateCaService
+    discovery: DiscoveryInventory
+    endpoints: EndpointServices
+    tlsa: TlsaMonitor
+    client_orders: AcmeClientOrders
+    search: SearchServices
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class MonitoringServices:
+    """The certificate list, alerts, notifications and reports, which cover both the core and the features."""
+
+    catalogue: CatalogueServices
+    alerts: AlertServices
+    compliance: ComplianceReporter
+    notifier: Notifier
+    receivers: ReceiverStore
+    silences: Silences
+    silencer: Silencer
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False, slots=False)
 class Services:
     """Every service that the API, the web UI and the ACME server may call."""
+
+    features: FeatureServices
+    monitoring: MonitoringServices
 
     # Packages with several services
     access: AccessServices
     activity: ActivityServices
-    alerts: AlertServices
     backups: BackupServices
-    catalogue: CatalogueServices
     certificates: CertificateServices
-    endpoints: EndpointServices
-    search: SearchServices
     health: HealthServices
     hosts: HostServices
     issuer_settings: IssuerSettingsServices
     limits: LimitServices
-    migrations: MigrationServices
     orders: OrderServices
     renewal: RenewalServices
     revocation: RevocationServices
 
     # Packages with a single service, and adapters
     acme_clients: AcmeClientQueries
-    approvals: Approvals
     audit: AuditLog
     audit_subjects: AuditSubjects
     certificate_audit: CertificateAudit
-    client_orders: AcmeClientOrders
-    queued_requests: ApprovalRequestQueue
-    discovery: DiscoveryInventory
     make_declaration_checker: Callable[[Token | None], DeclarationChecker]  # for one request
-    tlsa: TlsaMonitor
-    compliance: ComplianceReporter
-    operations: BulkOperations
-    drills: ReplacementDrills
-    key_compromise: KeyCompromiseActions
     deployments: DeploymentCollector
     downloads: DownloadedCopies
     impact: ImpactAnalyzer
     update_impact: UpdateAnalyzer
     certificate_moves: CertificateMoves
-    imports: ImportServices
-    metadata_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     dismissed_checklist_steps: DismissedChecklistSteps
     installation_size: InstallationSize
     preflight: PreflightChecker
     renewal_previewer: RenewalPreviewer
-    private_cas: PrivateCaService
-    notifier: Notifier
-    receivers: ReceiverStore
-    silences: Silences
-    silencer: Silencer
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
@@ -226,23 +234,6 @@ class _AdministrationServices:
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
-class _FeatureServices:
-    """The optional features."""
-
-    approvals: Approvals
-    bulk: BulkServices
-    migrations: MigrationServices
-    queued_requests: ApprovalRequestQueue
-    imports: ImportServices
-    private_cas: PrivateCaService
-    discovery: DiscoveryInventory
-    endpoints: EndpointServices
-    tlsa: TlsaMonitor
-    client_orders: AcmeClientOrders
-    search: SearchServices
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
 class _StatusServices:
     """The state of certificates, hosts, backups and this node, from which alerts follow."""
 
@@ -252,19 +243,6 @@ class _StatusServices:
     backups: BackupServices
     dismissed_steps: DismissedChecklistSteps
     installation_size: InstallationSize
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class _MonitoringServices:
-    """The certificate list, alerts, notifications and reports, which cover both the core and the features."""
-
-    catalogue: CatalogueServices
-    alerts: AlertServices
-    compliance: ComplianceReporter
-    notifier: Notifier
-    receivers: ReceiverStore
-    silences: Silences
-    silencer: Silencer
 
 
 def make_node_deps(
@@ -348,7 +326,7 @@ def make_services(
 
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
     discovery = build_discovery_inventory(deps)
-    features = _FeatureServices(
+    features = FeatureServices(
         approvals=approvals,
         bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),
         queued_requests=_build_approval_queue(deps, core, administration.access, approvals),
@@ -449,7 +427,7 @@ def _build_status(
     deps: NodeDeps,
     core: CoreServices,
     administration: _AdministrationServices,
-    features: _FeatureServices,
+    features: FeatureServices,
     storage_health: HealthCheck,
     storage_denial: LatestDenial,
 ) -> _StatusServices:
@@ -489,12 +467,12 @@ def _build_monitoring(
     deps: NodeDeps,
     core: CoreServices,
     administration: _AdministrationServices,
-    features: _FeatureServices,
+    features: FeatureServices,
     status: _StatusServices,
     directives: BulkDirectives,
     endpoints: EndpointRegistry,
     acme_clients: AcmeClientQueries,
-) -> _MonitoringServices:
+) -> MonitoringServices:
     alerts = build_alert_services(
         deps,
         status.health,
@@ -524,7 +502,7 @@ def _build_monitoring(
     silences = Silences(deps)
     silencer = Silencer(store=silences, audit=core.audit)
     notifier = build_notifier_and_dispatcher(deps, alerts, core.renewal.plans, core.audit, receivers, silencer)
-    return _MonitoringServices(
+    return MonitoringServices(
         catalogue=status.catalogue,
         alerts=alerts,
         compliance=compliance,
@@ -539,37 +517,30 @@ def _collect_services(
     deps: NodeDeps,
     core: CoreServices,
     administration: _AdministrationServices,
-    features: _FeatureServices,
+    features: FeatureServices,
     status: _StatusServices,
-    monitoring: _MonitoringServices,
+    monitoring: MonitoringServices,
     challenges: BuiltinHttpSolver,
     acme_clients: AcmeClientQueries,
 ) -> Services:
     context = deps.context
     return Services(
+        features=features,
+        monitoring=monitoring,
         access=administration.access,
         activity=core.activity,
-        alerts=monitoring.alerts,
         backups=status.backups,
-        catalogue=monitoring.catalogue,
         certificates=core.certificates,
-        search=features.search,
-        endpoints=features.endpoints,
         health=status.health,
         hosts=status.hosts,
         limits=core.limits,
-        migrations=features.migrations,
         orders=core.orders,
         renewal=core.renewal,
         revocation=core.revocation,
         acme_clients=acme_clients,
-        approvals=features.approvals,
         audit=core.audit,
         audit_subjects=core.audit_subjects,
         certificate_audit=core.certificate_audit,
-        client_orders=features.client_orders,
-        queued_requests=features.queued_requests,
-        discovery=features.discovery,
         make_declaration_checker=partial(
             DeclarationChecker,
             deps,
@@ -579,28 +550,16 @@ def _collect_services(
             administration.moves,
             core.limits.rate_limits,
         ),
-        tlsa=features.tlsa,
-        compliance=monitoring.compliance,
-        operations=features.bulk.operations,
-        drills=features.bulk.drills,
-        key_compromise=features.bulk.key_compromise,
         deployments=administration.deployments,
         downloads=administration.downloads,
         impact=administration.impact.analyzer,
         update_impact=administration.impact.updates,
         certificate_moves=administration.moves,
-        imports=features.imports,
-        metadata_changes=features.bulk.metadata_changes,
         cleanup=administration.cleanup,
         dismissed_checklist_steps=status.dismissed_steps,
         installation_size=status.installation_size,
         preflight=administration.preflight,
         renewal_previewer=administration.renewal_previewer,
-        private_cas=features.private_cas,
-        notifier=monitoring.notifier,
-        receivers=monitoring.receivers,
-        silences=monitoring.silences,
-        silencer=monitoring.silencer,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,

@@ -238,12 +238,12 @@ def get_revocation_reason_label(reason: RevocationReason | None) -> str:
 async def show_bulk_operations_page() -> Response:
     """Show the unfinished bulk operations, and the most recent finished ones."""
     viewer = await require_admin_or_auditor()
-    service = current_services().operations
+    service = current_services().features.bulk.operations
     bulk_operations = service.list_operations()
     rows = [(bulk_operation, await service.get_progress(bulk_operation)) for bulk_operation in bulk_operations]
     data = [await build_bulk_operation_response(bulk_operation) for bulk_operation in bulk_operations]
     drills = [
-        (bulk_operation, progress, current_services().drills.compute_outcome(bulk_operation))
+        (bulk_operation, progress, current_services().features.bulk.drills.compute_outcome(bulk_operation))
         for bulk_operation, progress in rows
         if bulk_operation.share
     ]
@@ -254,7 +254,7 @@ async def show_bulk_operations_page() -> Response:
 async def show_bulk_operation_details() -> Response:
     """Show one operation, with its failures."""
     viewer = await require_admin_or_auditor()
-    service = current_services().operations
+    service = current_services().features.bulk.operations
     operation_id = parse_query(OperationPageQuery).id
     await wait_for_replication(lambda: service.get_operation(operation_id))
     bulk_operation = service.get_operation(operation_id)
@@ -263,7 +263,9 @@ async def show_bulk_operation_details() -> Response:
         "operations/detail.html",
         viewer,
         await build_bulk_operation_response(bulk_operation),
-        outcome=current_services().drills.compute_outcome(bulk_operation) if bulk_operation.share else None,
+        outcome=current_services().features.bulk.drills.compute_outcome(bulk_operation)
+        if bulk_operation.share
+        else None,
         operation=bulk_operation,
         progress=progress,
         failure_groups=group_failures_by_cause(progress.failures),
@@ -284,7 +286,7 @@ async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseExcept
         return await _render_bulk_operation_preview(viewer, form, error)
     draft = BulkOperationDraft.from_form(form)
     facets = (
-        await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))
+        await current_services().monitoring.catalogue.certificates.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))
     ).facets
     return await render_page(
         "operations/form.html",
@@ -330,7 +332,7 @@ async def submit_preview_bulk_operation(viewer: Viewer, form: Form) -> Response:
 async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
     """Start the operation if it still selects the certificates of the preview, and their number was typed."""
     draft = BulkOperationDraft.from_form(form)
-    service = current_services().operations
+    service = current_services().features.bulk.operations
     total = len((await service.scan_affected_certificates(draft.chosen, draft.params)).left)
     if form[_CONFIRMATION_FIELD].replace(",", "").replace(" ", "") != str(total):
         raise InvalidRequest(
@@ -359,8 +361,8 @@ async def submit_resume_bulk_operation(_viewer: Viewer, form: Form) -> Response:
 @form_page(routes, "operation-abort", admin=True)
 async def show_abort_bulk_operation_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a bulk operation is aborted."""
-    bulk_operation = current_services().operations.get_operation(form["id"])
-    progress = await current_services().operations.get_progress(bulk_operation)
+    bulk_operation = current_services().features.bulk.operations.get_operation(form["id"])
+    progress = await current_services().features.bulk.operations.get_progress(bulk_operation)
     return await render_page(
         "operations/abort.html", viewer, operation=bulk_operation, progress=progress, failure=error
     )
@@ -388,14 +390,14 @@ def group_failures_by_cause(
 
 async def _change_operation_state(form: Form, state: BulkOperationState, flash_key: str) -> Response:
     current_request().set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=form["id"]))
-    await current_services().operations.change_state(form["id"], state)
+    await current_services().features.bulk.operations.change_state(form["id"], state)
     return redirect_to("operation", id=form["id"], flash=flash_key)
 
 
 async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
     current_request().skip_audit_as_unchanged()
     draft = BulkOperationDraft.from_form(form)
-    result = await current_services().operations.preview_operation(draft.chosen, draft.params)
+    result = await current_services().features.bulk.operations.preview_operation(draft.chosen, draft.params)
     return await render_page(
         "operations/preview.html",
         viewer,
@@ -428,7 +430,7 @@ async def _render_bulk_edit_form(
 ) -> Response:
     """Render the form that changes labels or the owner, with the result of a submission."""
     draft = BulkOperationDraft.from_form(form)
-    certificates = await current_services().operations.list_selected_certificates(draft.params)
+    certificates = await current_services().features.bulk.operations.list_selected_certificates(draft.params)
     distinct_labels = {certificate.labels for certificate in certificates}
     impact = await current_services().impact.analyze_transfer(certificates) if is_transfer and not result else None
     return await render_page(

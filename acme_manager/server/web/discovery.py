@@ -68,7 +68,7 @@ async def show_discovery_page() -> Response:
     matches = await _search(viewer, query)
     counts = Counter([certificate.verdict for certificate in matches])
     selected = _filter_by_state(matches, query.state)
-    with_current_state = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
+    with_current_state = partial(current_services().features.discovery.reclassify_for_viewer, access=viewer.read_access)
     if wants_json():
         return stream_json_list(map(with_current_state, selected))
     return await render_page(
@@ -137,7 +137,7 @@ def _choose_replacement_names(entry: DiscoveryEntry) -> Sequence[str]:
 async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show where a certificate was seen, and what can be done about it."""
     viewer.require_login()
-    discovered = await current_services().discovery.get_discovered_certificate(viewer.read_access, form["id"])
+    discovered = await current_services().features.discovery.get_discovered_certificate(viewer.read_access, form["id"])
     domain, *alternative_names = discovered.names
     issuers = list(current_services().settings.issuers)
     issuer = (
@@ -187,7 +187,7 @@ async def submit_assign_discovered_certificate(viewer: Viewer, form: Form) -> Re
 async def show_delete_discovered_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a discovered certificate is deleted."""
     viewer.require_login()
-    discovered = await current_services().discovery.get_discovered_certificate(viewer.read_access, form["id"])
+    discovered = await current_services().features.discovery.get_discovered_certificate(viewer.read_access, form["id"])
     viewer.require_scope(Scope.DELETE, viewer.owner, discovered.about.names)
     return await render_page("discovery/delete.html", viewer, failure=error, entry=discovered)
 

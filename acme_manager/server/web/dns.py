@@ -57,7 +57,7 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
     testable_names = [entry["name"] for entry in (*setup["credentials"], *dns_plugins, *summary.ready_providers)]
     issuer_configs = current_services().settings.config.issuers.values()
     private_ca_names = {config.name for config in issuer_configs if config.type == VAULT_PKI}
-    fixes = CertificateFixes(current_services().alerts.collector)
+    fixes = CertificateFixes(current_services().monitoring.alerts.collector)
     return await render_page_or_json(
         "dns/providers.html",
         viewer,
@@ -73,7 +73,7 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
         provider_count=summary.provider_count,
         page=await paginate(setup["known"], lambda provider: (provider["name"],)),
         test_options=[(name, name) for name in dict.fromkeys(testable_names)],
-        get_dns_provider=partial(get_dns_provider, current_services().alerts.context),
+        get_dns_provider=partial(get_dns_provider, current_services().monitoring.alerts.context),
         find_cause_action=lambda case: find_cause_action(viewer, fixes.choose(case)),
         build_credentials_link=partial(build_credentials_link, current_services().settings.config),
         credential_settings={entry.name: entry for entry in list_dns_credentials() if viewer.is_admin_or_auditor},

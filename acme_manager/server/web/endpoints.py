@@ -60,7 +60,7 @@ async def show_endpoints_page() -> Response:
     query = parse_query(EndpointsPageQuery)
     matches = await search_endpoints(viewer, query.q, query.owner, query.certificate)
     selected = [status for status in matches if query.health in {"", status.health.level}]
-    registry = current_services().endpoints.registry
+    registry = current_services().features.endpoints.registry
     owners = sorted({*registry.endpoints.owners(), *registry.names.table.owners()}) if viewer.sees_all else []
     return await render_page(
         "endpoints/list.html",
@@ -208,7 +208,7 @@ async def show_lan_names_form(viewer: Viewer, form: Form, error: BaseException |
         certificate=certificate,
         lan_names=await preview_lan_names(viewer, certificate),
         standard_ports=STANDARD_PORTS,
-        is_enabled=current_services().endpoints.lan_names.is_enabled,
+        is_enabled=current_services().features.endpoints.lan_names.is_enabled,
     )
 
 

@@ -114,7 +114,9 @@ async def get_issuer_details(viewer: Viewer, name: str) -> IssuerDetails:
 async def _list_issuer_details(viewer: Viewer, is_selected: Callable[[str], bool]) -> list[IssuerDetails]:
     services = current_services()
     entries = await build_issuer_responses(is_selected, include_names=viewer.sees_all)
-    catalogue_page = await services.catalogue.certificates.query_page(viewer.read_access, CatalogueQuery(limit=1))
+    catalogue_page = await services.monitoring.catalogue.certificates.query_page(
+        viewer.read_access, CatalogueQuery(limit=1)
+    )
     return [
         IssuerDetails(
             record=replace(record, account="") if viewer.public else record,

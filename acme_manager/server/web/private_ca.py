@@ -31,7 +31,7 @@ _RETIRE_CONFIRMATION = "retire"
 async def show_private_ca_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the roots and CRLs of an issuer's CA."""
     issuer_name = form["issuer"]
-    ca = current_services().private_cas.get(issuer_name)
+    ca = current_services().features.private_cas.get(issuer_name)
     published = await ca.read_published()
     roots = await build_root_certificate_responses(issuer_name)
     return await render_page(
@@ -63,7 +63,7 @@ def find_required_root(
 @form_page(routes, "private-ca-revoke", admin=True)
 async def show_revoke_private_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form that revokes any certificate of a private CA."""
-    current_services().private_cas.get(form["issuer"])  # raises for any other issuer
+    current_services().features.private_cas.get(form["issuer"])  # raises for any other issuer
     return await render_page("issuers/revoke.html", viewer, issuer_name=form["issuer"], form=form, failure=error)
 
 
@@ -83,7 +83,7 @@ async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Resp
 @form_page(routes, "root-add", admin=True)
 async def show_add_root_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a new root is created."""
-    current_services().private_cas.get(form["issuer"])  # raises for any other issuer
+    current_services().features.private_cas.get(form["issuer"])  # raises for any other issuer
     return await render_page("issuers/add_root.html", viewer, issuer_name=form["issuer"], failure=error)
 
 
@@ -91,7 +91,7 @@ async def show_add_root_form(viewer: Viewer, form: Form, error: BaseException | 
 async def submit_add_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Create a new root for the built-in CA."""
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=form["issuer"]))
-    await current_services().private_cas.add_root(form["issuer"])
+    await current_services().features.private_cas.add_root(form["issuer"])
     return redirect_to("private-ca", issuer=form["issuer"], flash="root-added")
 
 
@@ -112,7 +112,7 @@ async def show_retire_root_form(viewer: Viewer, form: Form, error: BaseException
         viewer,
         issuer_name=form["issuer"],
         root=roots[0],
-        impact=await current_services().private_cas.analyze_retirement(form["issuer"], roots[0].fingerprint),
+        impact=await current_services().features.private_cas.analyze_retirement(form["issuer"], roots[0].fingerprint),
         confirmation=_RETIRE_CONFIRMATION,
         force=form.is_checked("force"),
         failure=error,

@@ -94,5 +94,5 @@ async def open_ca_node(storage: VaultConfig, clock: ShiftedClock, *, built_in: b
             settings = base.context.settings
             settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig()))
         ca = add_private_ca(base, CLIENT_ISSUER, vault.get_pki_engine("pki"), built_in=built_in)
-        server.api.services.private_cas.register_background_tasks(vault.get_pki_engine)
+        server.api.services.features.private_cas.register_background_tasks(vault.get_pki_engine)
         yield CaNode(api=server.api, url=server.url, client=client, vault=vault, ca=ca)

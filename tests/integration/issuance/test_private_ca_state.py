@@ -60,7 +60,7 @@ async def open_node(folder, *, built_in=False):
 async def run_checks(node):
     """Run the periodic checks, and return the issuer's warning."""
     harness = node.api.harness
-    await node.api.services.private_cas.revalidate()
+    await node.api.services.features.private_cas.revalidate()
     await IssuerHealthChecker(
         harness.base.issuers, harness.issuer_health, harness.state, harness.services.orders.store, WakeupEvent()
     ).check_all_issuers()
@@ -121,7 +121,7 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
         with case("a revocation"):
             await bao.api("POST", "pki/revoke", {"certificate": renewed.cert})
             await node.ca.records.announce_change()  # instead of waiting a minute for the cached CRL to age
-            assert await node.api.services.private_cas.revalidate() == {"certificates checked": 0}
+            assert await node.api.services.features.private_cas.revalidate() == {"certificates checked": 0}
             assert get_renewal_state(node).is_revoked
 
         with case("the revocation of a certificate that was issued directly by the engine, and then imported"):
@@ -136,7 +136,7 @@ async def test_changes_made_directly_in_the_engine_are_noticed(tmp_path, monkeyp
             assert [state.get_renewal_state(record).defect for record in imports] == ["", ""]
             await bao.api("POST", "pki/revoke", {"certificate": pem})
             await node.ca.records.announce_change()
-            assert await node.api.services.private_cas.revalidate() == {"certificates checked": 1}
+            assert await node.api.services.features.private_cas.revalidate() == {"certificates checked": 1}
             assert ["revoked" in state.get_renewal_state(record).defect for record in imports] == [True, False]
 
 
@@ -191,7 +191,7 @@ async def test_agents_may_drop_only_the_confirmed_revocations_of_an_offline_root
         installed_crl = root.sign_crl(1, 2)  # the server lacks this CRL, as after a restore
 
         async def list_droppable_serials():
-            result = await node.api.services.private_cas.restore_revocations(CLIENT_ISSUER, installed_crl)
+            result = await node.api.services.features.private_cas.restore_revocations(CLIENT_ISSUER, installed_crl)
             return set(result.droppable)
 
         assert await list_droppable_serials() == set()
@@ -212,7 +212,7 @@ async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
             await sign_offline(node, "First", policy, root)
         await set_storage_format(node, formats.POLICY_CAS)
         await sign_offline(node, "First", policy, root, end=now + 170 * DAY)
-        await node.api.services.private_cas._maintainer.run_once()
+        await node.api.services.features.private_cas._maintainer.run_once()
         assert "own certificate expires on" in await run_checks(node)
         assert (await node.issue("worker"))[-1] == policy.certificate
         assert await list_crl_signers(node) == {"CN=Root", "CN=Policy", "CN=First"}
@@ -224,7 +224,7 @@ async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
             assert (await run_checks(node), get_renewal_state(node).defect) == ("", "")
 
         with case("a certificate under a retired root is untrusted until it is renewed"):
-            await node.api.services.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
+            await node.api.services.features.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
             assert await run_checks(node) == ""
             assert get_renewal_state(node).defect == "the root 'CN=Root' is retired"
             assert not await list_crl_signers(node) & {"CN=Root", "CN=Policy"}
@@ -252,13 +252,13 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
 
         await set_storage_format(node, formats.UNTRUSTED_SERIALS)
         await sign_offline(node, "First", make_ca("Root"))
-        await api.services.private_cas._maintainer.run_once()
+        await api.services.features.private_cas._maintainer.run_once()
         await node.issue("worker")
         install_current_version()
         (old_root,) = await node.roots()
         await sign_offline(node, "Second", make_ca("New root"), start=SystemClock().now())
         await run_checks(node)
-        await api.services.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
+        await api.services.features.private_cas.retire_root(CLIENT_ISSUER, old_root["fingerprint"], force=True)
         if not is_renewed_first:
             await run_checks(node)
         await api.harness.certificates.renew(WORKER, "test")
@@ -279,7 +279,7 @@ async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_
         revoked_at = SystemClock().now().replace(microsecond=0) - timedelta(hours=1)
         await set_storage_format(node, formats.REVOCATION_TIMES)
         await node.ca.revoker.store_copy(leaf, revoked_at.timestamp())
-        await node.api.services.private_cas.reconcile()
+        await node.api.services.features.private_cas.reconcile()
         assert (await node.ca.read_published()).lists_certificate(leaf)
         await node.api.services.renewal.crls.run_once()
         assert get_renewal_state(node).ari.start == revoked_at
@@ -295,7 +295,7 @@ async def lose_engine_and_notice_rollback(bao, node):
     await node.api.harness.base.collections.reconcile(after_rollback=True)
     await node.api.services.access.restore_reviews.record_rollback([], [])
     node.api.harness.base.clock.offset += timedelta(seconds=61)  # the next periodic check
-    await node.api.services.private_cas.revalidate()
+    await node.api.services.features.private_cas.revalidate()
 
 
 async def test_running_leader_restores_a_revocation_that_storage_and_engine_have_lost(tmp_path):
@@ -330,7 +330,7 @@ async def test_ca_recovers_from_a_rollback_that_leaves_only_a_retired_root(tmp_p
         with pytest.raises(IssuanceFailed, match="issuer add-root"):
             await node.api.harness.certificates.renew(WORKER, "test")
         with pytest.raises(Unavailable, match="issuer add-root"):
-            await node.api.services.private_cas.get_trust_bundle(CLIENT_ISSUER)
+            await node.api.services.features.private_cas.get_trust_bundle(CLIENT_ISSUER)
 
         with case("the steps in 'Roots after a restore'"):
             (await node.as_admin("roots")).raise_for_status()
@@ -368,7 +368,7 @@ async def test_certificate_that_was_renewed_before_its_hold_is_held_too(tmp_path
             revoked.record_serial(batch, f"{leaf.serial_number:x}", CLIENT_ISSUER, leaf.not_valid_after_utc)
         await node.api.harness.certificates.renew(WORKER, "requested")
         await node.ca.records.add_revoked(leaf)
-        await node.api.services.private_cas.reconcile()
+        await node.api.services.features.private_cas.reconcile()
         assert reviews.list_held_certificates() == [WORKER.key]
 
 
@@ -386,7 +386,7 @@ async def test_history_shows_the_revocation_of_an_earlier_or_deleted_version(tmp
 
         with case("an earlier version, directly in the engine"):
             await node.ca.revoke_certificate(first)
-            await node.api.services.private_cas.revalidate()
+            await node.api.services.features.private_cas.revalidate()
             assert await list_valid_serials() == {second.serial, third.serial}
 
         with case("an earlier version, by its serial number"):

@@ -95,7 +95,7 @@ async def unpublished_revocation_fails(bao: OpenBao, leader: CaNode, other: CaNo
 
 async def failed_rebuild_is_an_alert(proxy, leader: CaNode) -> None:
     leaf = (await leader.issue("second"))[0]
-    private_cas = leader.api.services.private_cas
+    private_cas = leader.api.services.features.private_cas
     proxy.plan(
         Answer(status=500, body=json.dumps({"errors": [TOO_LARGE]}).encode()), on="GET /v1/pki/crl/rotate", times=2
     )
@@ -195,11 +195,13 @@ async def only_a_signed_crl_restores_revocations(bao: OpenBao, leader: CaNode) -
     earlier_crl = (await bao.api("POST", "pki/issuer/default/sign-revocation-list", request))["data"]["crl"]
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + MERGE_CRLS)
     assert (await report(crl=earlier_crl)).status_code == httpx.codes.INTERNAL_SERVER_ERROR
-    assert "lost in a storage restore" in (await leader.api.services.private_cas.check_crl_readiness())["crl pki"]
+    assert (
+        "lost in a storage restore" in (await leader.api.services.features.private_cas.check_crl_readiness())["crl pki"]
+    )
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
     assert (await report(crl=earlier_crl)).json()["restored"] == 1
     assert await leader.listed_serials() == before | {valid.serial_number, 7}
-    assert await leader.api.services.private_cas.check_crl_readiness() == {}
+    assert await leader.api.services.features.private_cas.check_crl_readiness() == {}
     assert (await report(crl=earlier_crl)).json() == {"droppable": [], "restored": 0}
 
 
@@ -209,7 +211,7 @@ async def leader_reconciles_engine_and_storage(bao: OpenBao, leader: CaNode) -> 
     await bao.write(path, {"owner": ".acme-manager", "pem": certificate_to_pem(noted)})
     direct = await issue_directly(bao, "direct")
     await bao.api("POST", "pki/revoke", {"certificate": certificate_to_pem(direct)})
-    assert await leader.api.services.private_cas.reconcile() == {"revoked again": 1, "copied": 1}
+    assert await leader.api.services.features.private_cas.reconcile() == {"revoked again": 1, "copied": 1}
     assert {noted.serial_number, direct.serial_number} <= await leader.listed_serials()
     assert await leader.ca.records.read_revoked_certificate(direct.serial_number) == direct
 

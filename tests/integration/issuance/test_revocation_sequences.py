@@ -115,7 +115,7 @@ class Scenario:
     async def maintain(self) -> None:
         """Do what the leader's workers do."""
         await self.leader.set_up_engine()
-        await self.leader.api.services.private_cas.reconcile()
+        await self.leader.api.services.features.private_cas.reconcile()
 
     async def issue(self) -> None:
         name = f"client-{len(self.clients)}"
@@ -264,7 +264,7 @@ class Scenario:
         serials = {client.leaf.serial_number for client in self.unexpired(self.revoked)}
         for node in self.nodes:
             assert serials <= await node.listed_serials(), "a node serves a CRL without a revoked certificate"
-        assert await self.leader.api.services.private_cas.check_crl_readiness() == {}
+        assert await self.leader.api.services.features.private_cas.check_crl_readiness() == {}
         assert not await self.accepted_by("offline") & self.known_to_offline_host
         for crl in await find_most_urgent_crls(self.folder / "offline" / "certificates"):
             assert format_crl_expiry_warning(crl, crl.expires_at - NOTICE), "a CRL expires without warning"

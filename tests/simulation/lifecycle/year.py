@@ -214,7 +214,7 @@ class _Year:
                 continue
             services, at = self._leader.harness.services, self._clock.now()
             try:
-                collector = services.alerts.collector
+                collector = services.monitoring.alerts.collector
                 forecast = await build_forecast(collector, await collector.report_health(Reader()))
             except StillStarting:
                 continue

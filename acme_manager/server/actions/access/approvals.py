@@ -70,7 +70,7 @@ async def list_visible_approval_requests(viewer: Viewer) -> Sequence[ApprovalReq
     """Return the approval requests that the viewer may see. The public sees none."""
     if viewer.public:
         return []
-    return await current_services().approvals.list_visible_requests(to_approval_participant(viewer))
+    return await current_services().features.approvals.list_visible_requests(to_approval_participant(viewer))
 
 
 def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
@@ -79,7 +79,7 @@ def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
         return []
     return [
         queued
-        for queued in current_services().queued_requests.list_all()
+        for queued in current_services().features.queued_requests.list_all()
         if viewer.read_access.covers(queued.certificate)
     ]
 
@@ -87,11 +87,11 @@ def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
 async def dismiss_queued_request(viewer: Viewer, certificate_id: CertificateId) -> None:
     """Remove a queued certificate request. Raises CertificateNotFound, and as `Viewer.require_scope` does."""
     current_request().set_audit_subject(certificate_id)
-    queued = current_services().queued_requests.get(certificate_id)
+    queued = current_services().features.queued_requests.get(certificate_id)
     viewer.require_scope(Scope.CREATE if queued is None else queued.scope, certificate_id.owner, certificate_id.key)
     if queued is None or not viewer.write_access.covers(queued.certificate):
         raise CertificateNotFound(certificate_id.key)
-    await current_services().queued_requests.dismiss(certificate_id)
+    await current_services().features.queued_requests.dismiss(certificate_id)
 
 
 async def queue_request_until_approved(
@@ -104,8 +104,8 @@ async def queue_request_until_approved(
     edited: Certificate | None = None,
 ) -> QueuedRequest | None:
     """Keep a certificate request until it is approved. Return None if the request can't be queued."""
-    await current_services().approvals.set_purpose(caller.username, pending.ids, purpose)
-    queued = await current_services().queued_requests.add(caller, viewer.session, params, pending.ids, edited)
+    await current_services().features.approvals.set_purpose(caller.username, pending.ids, purpose)
+    queued = await current_services().features.queued_requests.add(caller, viewer.session, params, pending.ids, edited)
     current_request().audit_pending_approval(pending, always=True)
     return queued
 
@@ -113,25 +113,25 @@ async def queue_request_until_approved(
 async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
     """Approve a request, and describe it in the audit log. Raises as `Approvals.approve` does."""
     _describe_decision_for_audit(request_id, participant)
-    return await current_services().approvals.approve(request_id, participant)
+    return await current_services().features.approvals.approve(request_id, participant)
 
 
 async def deny_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
     """Deny a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.deny` does."""
     reason = parse_decision_reason(reason)
     _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().approvals.deny(request_id, participant, reason)
+    return await current_services().features.approvals.deny(request_id, participant, reason)
 
 
 async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
     """Withdraw a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.withdraw` does."""
     reason = parse_decision_reason(reason)
     _describe_decision_for_audit(request_id, participant, reason)
-    return await current_services().approvals.withdraw(request_id, participant, reason)
+    return await current_services().features.approvals.withdraw(request_id, participant, reason)
 
 
 def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
-    request = current_services().approvals.get_request(request_id, participant)
+    request = current_services().features.approvals.get_request(request_id, participant)
     current_request().set_audit_subject(build_owned_subject(ObjectKind.APPROVAL, request.owner, request.name))
     if participant.is_admin:
         current_request().owner = request.owner
@@ -149,7 +149,7 @@ def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
     return build_struct_from_attributes(
         ApprovalResponse,
         request,
-        requester=current_services().approvals.describe_requester(request),
+        requester=current_services().features.approvals.describe_requester(request),
         requested_at=_format_timestamp(request.requested_at),
         decisions=decisions,
     )

@@ -81,7 +81,7 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
     ]
     decisions = [
         f"{request.name} for {request.owner}"
-        async for request in CooperativeIterator(await services.approvals.list_requests_for_issuer(name))
+        async for request in CooperativeIterator(await services.features.approvals.list_requests_for_issuer(name))
         if not all(identity.accepts(decision.uids) for decision in request.decisions)
     ]
     grants = _format_lists({"tokens": tokens, "teams": teams, "approvals": decisions})

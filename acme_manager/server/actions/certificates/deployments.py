@@ -65,7 +65,9 @@ async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: Page
     problem_count = sum(row.status.severity.needs_attention for row in others)
     rows: list[DeploymentRow | HostRow] = [*others[:problem_count], *hosts, *others[problem_count:]]
     page = select_page(rows, get_sort_key, request)
-    automatic = () if viewer.public else current_services().endpoints.registry.list_automatic_statuses(entry.key)
+    automatic = (
+        () if viewer.public else current_services().features.endpoints.registry.list_automatic_statuses(entry.key)
+    )
     reason = _describe_unchecked_names(automatic)
     return page.convert_rows(
         lambda row: _build_host_row(row, entry.certificate, reason) if isinstance(row, HostRow) else row

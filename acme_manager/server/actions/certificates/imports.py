@@ -49,7 +49,7 @@ async def import_certificate(
     caller = _authorize(viewer, owner, options)
     if options.preview:
         request.skip_audit_as_unchanged()
-    result = await current_services().imports.importer.import_files(
+    result = await current_services().features.imports.importer.import_files(
         caller, files, password, options, bundle_if_new=bundle_if_new
     )
     request.set_audit_subject(result.certificate.id)
@@ -60,7 +60,7 @@ async def import_certificate(
 
 async def get_or_create_csr(viewer: Viewer, owner: str, params: CsrParams) -> PendingCsr:
     """Return the CSR for a certificate's next purchase. Raises the errors of CsrService.get_or_create."""
-    return await current_services().imports.csrs.get_or_create(_authorize(viewer, owner, params), params)
+    return await current_services().features.imports.csrs.get_or_create(_authorize(viewer, owner, params), params)
 
 
 async def cancel_csr(viewer: Viewer, owner: str, params: ImportedCertificateParams, *, preview: bool = False) -> None:
@@ -68,7 +68,7 @@ async def cancel_csr(viewer: Viewer, owner: str, params: ImportedCertificatePara
     caller = _authorize(viewer, owner, params)
     if preview:
         current_request().skip_audit_as_unchanged()
-    await current_services().imports.csrs.cancel(caller, params.to_certificate_id(owner), preview=preview)
+    await current_services().features.imports.csrs.cancel(caller, params.to_certificate_id(owner), preview=preview)
 
 
 def require_csr_reader(viewer: Viewer) -> None:

@@ -52,7 +52,7 @@ async def start_key_replacement(
     """
     current_services().certificates.actions.reject_order_on_hold(None, certificate)
     request = current_request()
-    key_compromise = current_services().key_compromise
+    key_compromise = current_services().features.bulk.key_compromise
     readers = await key_compromise.list_tokens_reading_new_key(certificate) if end_tokens else ()
     check_tokens_to_revoke(end_tokens, readers)
     selected_ids = set(end_tokens)
@@ -78,7 +78,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
     """
     request = current_request()
-    key_compromise = current_services().key_compromise
+    key_compromise = current_services().features.bulk.key_compromise
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
@@ -86,7 +86,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
             "with, and revoke that token on the Tokens page "
             "(`acme-manager token revoke TOKEN`). Then revoke the host's certificates"
         )
-    await current_services().migrations.store.decline_without_token(plan.report.owner, plan.report.report.host)
+    await current_services().features.migrations.store.decline_without_token(plan.report.owner, plan.report.report.host)
     await revoke_tokens_with_audit([used.token for used in plan.tokens])
     for used in plan.certificates:
         if used.deletion_id:  # before a bulk operation occupies the ID

@@ -40,7 +40,7 @@ async def build_lifetime_offer(viewer: Viewer, caller: Token, params: Certificat
     if not (viewer.admin or services.certificates.authorization.may_use_issuer(caller, config.name)):
         return None
     is_private_ca = services.issuers.is_private_ca(config.name)
-    role = await read_role(services.private_cas.get(config.name), config.role) if is_private_ca else {}
+    role = await read_role(services.features.private_cas.get(config.name), config.role) if is_private_ca else {}
     is_for_clients = is_private_ca and CertificatePurpose.CLIENT in list_role_purposes(role)
     if not (is_for_clients or params.csr):
         return None

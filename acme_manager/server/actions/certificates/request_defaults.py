@@ -51,7 +51,7 @@ async def group_issuers_by_purpose(choices: RequestFormChoices) -> IssuersByPurp
         config = services.settings.issuers.get(issuer.name)
         if config is None or not issuer.is_private_ca:
             return frozenset({CertificatePurpose.SERVER})
-        return await read_role_purposes(services.private_cas.get(issuer.name), config.role)
+        return await read_role_purposes(services.features.private_cas.get(issuer.name), config.role)
 
     issuer_purposes = list(zip(choices.issuers, await map_concurrently(read_purposes, choices.issuers), strict=True))
     return {
@@ -214,5 +214,5 @@ async def _list_choices(viewer: Viewer, caller: Token) -> RequestFormChoices:
 async def _list_certificates_in_domain(viewer: Viewer, domain: str) -> list[Certificate]:
     """Return the latest certificates whose primary domain is in a domain, newest first."""
     query = CatalogueQuery(q=domain, sort="issued", descending=True)
-    page = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
+    page = await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
     return [entry.certificate for entry in page.rows if f".{entry.certificate.domain}".endswith(f".{domain}")]

@@ -16,7 +16,7 @@ from acme_manager.server.http_server.requests.request import current_services
 def list_due_endpoints(token: Token, host_name: str) -> list[MonitoredEndpoint]:
     """Return the endpoints that an agent should check now. A renamed host keeps those of its enrolled name."""
     services = current_services()
-    checker = services.endpoints.checker
+    checker = services.features.endpoints.checker
     due = checker.list_due_for_agent(token.username, host_name)
     has_other_name = token.rules.is_enrolled and token.enrolled_host != host_name
     reports = services.hosts.reports

@@ -87,10 +87,10 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 def describe_migration(migration: Migration) -> MigrationResponse:
     """Return a migration without its credentials."""
-    planner = current_services().migrations.planner
+    planner = current_services().features.migrations.planner
     is_staging = planner.is_staging(migration)
-    end_reason = current_services().migrations.rights.explain_early_end(migration)
-    state = current_services().migrations.rights.determine_state(migration)
+    end_reason = current_services().features.migrations.rights.explain_early_end(migration)
+    state = current_services().features.migrations.rights.determine_state(migration)
     warnings = list(migration.warnings)
     if state is MigrationState.PROPOSED:
         refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)
@@ -128,9 +128,9 @@ def _predict_challenge(migration: Migration, proposed: ProposedCertificate) -> t
     """Return the challenge, and any fix that it needs. The server probes the names only after the confirmation."""
     services = current_services()
     planned = migration.build_planned_certificate(proposed.names)
-    provider, responder = services.migrations.planner.resolve_challenges(planned)
+    provider, responder = services.features.migrations.planner.resolve_challenges(planned)
     has_credentials = all(services.dns_solvers.has_credentials_for(name, migration.owner) for name in proposed.names)
-    fix = services.migrations.planner.explain_missing_dns_challenge(planned)
+    fix = services.features.migrations.planner.explain_missing_dns_challenge(planned)
     if fix:
         has_provider = has_credentials or services.certificates.request_choices.list_usable_providers()
         return "DNS-01", "" if has_provider else fix
@@ -142,7 +142,7 @@ def _predict_challenge(migration: Migration, proposed: ProposedCertificate) -> t
 def _describe_certificate(
     migration: Migration, proposed: ProposedCertificate, state: MigrationState
 ) -> MigrationCertificateResponse:
-    obstacle = current_services().migrations.planner.describe_obstacle(migration, proposed)
+    obstacle = current_services().features.migrations.planner.describe_obstacle(migration, proposed)
     reused = migration.find_reusable(proposed.names, proposed.key_type)
     challenge = ""
     unselected_reason = proposed.unselected_reason
@@ -166,7 +166,7 @@ def _describe_certificate(
     selection = next((selection for selection in migration.selections if selection.key == proposed.key), None)
     if selection is None:
         return response
-    certificate = current_services().migrations.rights.find_certificate(migration, selection)
+    certificate = current_services().features.migrations.rights.find_certificate(migration, selection)
     progress = selection.outcome if selection.outcome and not selection.error else selection.order
     if state in {MigrationState.ENDED, MigrationState.DECLINED} and selection.outcome is None:
         status = "Stopped"

@@ -107,9 +107,11 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         given_names=given_names,
         creator_fields=describe_creator(viewer).to_record_fields(),
     )
-    migration = replace(migration, reusable=await services.migrations.planner.find_reusable(migration, given_names))
+    migration = replace(
+        migration, reusable=await services.features.migrations.planner.find_reusable(migration, given_names)
+    )
     request.audit_detail = _describe_for_audit(migration, given_names)
-    await services.migrations.store.create_command(migration)
+    await services.features.migrations.store.create_command(migration)
     return MigrationCommand(migration=migration, code=code, command=command)
 
 
@@ -153,7 +155,7 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
     request = current_request()
     proposal = normalize_proposal(proposal)
     await services.certificates.actions.wait_until_all_current()
-    async with services.migrations.store.lock(migration_id) as stored:
+    async with services.features.migrations.store.lock(migration_id) as stored:
         if stored.host:
             _require_same_proposal(stored, secret, proposal)
             request.skip_audit_as_unchanged()
@@ -171,11 +173,11 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
         request.audit_detail = _describe_for_audit(migration, [proposed.names for proposed in proposal.certificates])
         invitation = await services.access.invitations.get_invitation(migration_id)
         _require_extensible_token(migration, host)
-        migration = await services.migrations.planner.examine_proposal(migration)
+        migration = await services.features.migrations.planner.examine_proposal(migration)
         if migration.given_names:
-            migration = services.migrations.planner.select_given_names(migration)
+            migration = services.features.migrations.planner.select_given_names(migration)
             migration = await _complete_confirmation(migration, migration.creator)
-        return await services.migrations.store.save_proposal(migration, invitation)
+        return await services.features.migrations.store.save_proposal(migration, invitation)
 
 
 def _require_same_proposal(migration: Migration, secret: str, proposal: HostProposal) -> None:
@@ -209,7 +211,7 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
 
 async def start_orders(migration_id: str, keys: Collection[str]) -> Migration:
     """As the leader, start a host's orders. A failed order can use DNS credentials that were added since."""
-    migrations = current_services().migrations
+    migrations = current_services().features.migrations
     async with migrations.store.lock(migration_id) as stored:
         failed = [selection for selection in stored.selections if selection.key in keys and selection.error]
         if failed:
@@ -219,16 +221,16 @@ async def start_orders(migration_id: str, keys: Collection[str]) -> Migration:
 
 async def _choose_challenges(migration: Migration, selections: Sequence[Selection]) -> Migration:
     services = current_services()
-    caller = services.migrations.rights.get_caller(migration)
+    caller = services.features.migrations.rights.get_caller(migration)
 
     async def choose_challenge(selection: Selection) -> Selection:
         params = migration.build_request(selection)
-        reused = services.migrations.rights.find_certificate(migration, selection)
+        reused = services.features.migrations.rights.find_certificate(migration, selection)
         if reused is None:
             params, _ = await complete_request(Viewer.from_token(caller), caller, params)
         else:  # its renewals need a route too
             params = attrs.evolve(params, dns_challenge=reused.dns_challenge, http_challenge=reused.http_challenge)
-        route_names = await services.migrations.planner.list_route_names(caller, params)
+        route_names = await services.features.migrations.planner.list_route_names(caller, params)
         return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
 
     completed = await map_concurrently(choose_challenge, selections, max_concurrency=_MAX_CONCURRENT_PLANS)
@@ -237,7 +239,7 @@ async def _choose_challenges(migration: Migration, selections: Sequence[Selectio
 
 async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:
     """As the leader, store a host's results. A new host that has migrated nothing is removed again."""
-    migration, unused_token = await current_services().migrations.grants.record_results(migration_id, results)
+    migration, unused_token = await current_services().features.migrations.grants.record_results(migration_id, results)
     if unused_token is not None:
         await revoke_tokens_and_remove_host(migration.host, [unused_token], revoke_shared_tokens=True)
     return migration
@@ -248,7 +250,7 @@ async def get_migration(viewer: Viewer, migration_id: str) -> Migration:
     if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.catch_up_with_storage()
-    migration = await current_services().migrations.store.get(migration_id)
+    migration = await current_services().features.migrations.store.get(migration_id)
     if not viewer.can_see_owner(migration.owner):
         raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
     if migration.token_id:  # a new token that has not reached this node yet would look revoked
@@ -260,7 +262,7 @@ async def list_open_migrations(viewer: Viewer) -> list[Migration]:
     """Return the visible migrations that wait for a decision, then the confirmed migrations. Raises AccessDenied."""
     if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
-    migrations = current_services().migrations
+    migrations = current_services().features.migrations
     open_migrations = [
         migration
         for migration in await migrations.store.list_proposed()
@@ -286,18 +288,18 @@ async def confirm_migration(
     services = current_services()
     await _authorize_decision(viewer, migration_id)
     await services.certificates.actions.wait_until_all_current()
-    async with services.migrations.store.lock(migration_id) as stored:
+    async with services.features.migrations.store.lock(migration_id) as stored:
         if stored.state is MigrationState.WAITING_FOR_HOST:
             raise Conflict("there is no proposal yet: run the install command on the host first")
         if stored.state is not MigrationState.PROPOSED:
             decision = "declined" if stored.is_declined else "confirmed"
             raise Conflict(f"the proposal is already {decision}: for other certificates, create a new install command")
-        migration = services.migrations.planner.select(stored, keys, dropped_names)
+        migration = services.features.migrations.planner.select(stored, keys, dropped_names)
         name_lists = [selection.names for selection in migration.selections]
         current_request().audit_detail = _describe_for_audit(migration, name_lists)
         migration = await _complete_confirmation(migration, describe_creator(viewer))
-        await services.migrations.planner.require_missing_names_dropped(migration)
-        return await services.migrations.store.save(migration)
+        await services.features.migrations.planner.require_missing_names_dropped(migration)
+        return await services.features.migrations.store.save(migration)
 
 
 async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:
@@ -305,11 +307,11 @@ async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:
     services = current_services()
     request = current_request()
     await _authorize_decision(viewer, migration_id)
-    async with services.migrations.store.lock(migration_id) as stored:
+    async with services.features.migrations.store.lock(migration_id) as stored:
         request.audit_detail = _describe_for_audit(stored, ())
         declined = replace(stored, is_declined=True)
         if stored.host:
-            return await services.migrations.store.save(declined)
+            return await services.features.migrations.store.save(declined)
         await services.access.invitations.cancel_invitation(migration_id, request.actor_display_name)
         return declined
 

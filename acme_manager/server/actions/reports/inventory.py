@@ -91,12 +91,16 @@ async def count_discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
     """Count the weaknesses of the discovered certificates that the viewer may see. The public sees none."""
     if viewer.public:
         return {}
-    return await count_weaknesses(await current_services().discovery.list_visible_certificates(viewer.read_access))
+    return await count_weaknesses(
+        await current_services().features.discovery.list_visible_certificates(viewer.read_access)
+    )
 
 
 async def make_inventory_csv(viewer: Viewer) -> Response:
     """Return the counts as a CSV download, with the property, value and count on each line."""
-    crypto_inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
+    crypto_inventory = await current_services().monitoring.catalogue.certificates.build_crypto_inventory(
+        viewer.read_access
+    )
     discovered = [("discovered weakness", *entry) for entry in (await count_discovered_weaknesses(viewer)).items()]
     return make_csv_download(
         "inventory", ("by", "value", "certificates"), [*_iter_inventory_csv_rows(crypto_inventory, viewer), *discovered]

@@ -103,7 +103,9 @@ def build_discovered_hit(viewer: Viewer, entry: DiscoveryEntry) -> SearchHit:
         title=entry.names[0],
         link=link,
         detail=about.issuer,
-        status=get_discovery_badge(current_services().discovery.reclassify_for_viewer(entry, viewer.read_access)),
+        status=get_discovery_badge(
+            current_services().features.discovery.reclassify_for_viewer(entry, viewer.read_access)
+        ),
         serial=about.serial,
         expires_at=format_optional_time(datetime.fromtimestamp(about.ends, UTC)),
         hosts=locations[:_MAX_LISTED_HOSTS],

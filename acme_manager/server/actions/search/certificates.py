@@ -80,14 +80,16 @@ class CertificateSearch:
     async def _find_current(self) -> SearchHitGroup:
         if self.query.is_short_serial:
             return SearchHitGroup(SearchKind.CURRENT, (), 0)
-        catalogue = current_services().catalogue.certificates
+        catalogue = current_services().monitoring.catalogue.certificates
         matches = await catalogue.search_certificates(self.viewer.read_access, self.query.text, self.limit)
         hits = [await build_current_hit(self.viewer, entry) for entry in matches.best]
         return SearchHitGroup(SearchKind.CURRENT, hits, matches.total)
 
     async def _find_wildcards(self) -> SearchHitGroup:
         name = self.query.dns_name
-        covering = await current_services().search.wildcards.get_all(get_covering_wildcard(name)) if name else ()
+        covering = (
+            await current_services().features.search.wildcards.get_all(get_covering_wildcard(name)) if name else ()
+        )
         access = self.viewer.read_access
         records = [
             record
@@ -100,7 +102,7 @@ class CertificateSearch:
     async def _add_removed_names(self, deleted: SearchHitGroup) -> list[SearchHitGroup]:
         """Return the earlier and deleted certificates, with the valid versions for a name that an edit has removed."""
         names = {self.query.dns_name, get_covering_wildcard(self.query.dns_name)}
-        search = current_services().search.versions
+        search = current_services().features.search.versions
         matches = await search.find_by_removed_name(self.viewer.read_access, names, self.coverage)
         listed = {(hit.id, hit.serial) for hit in deleted.first}
         of_current = [match for match in matches if not match.is_deleted]
@@ -119,7 +121,7 @@ class CertificateSearch:
     async def _find_deleted(self) -> SearchHitGroup:
         if not self._may_read:
             return SearchHitGroup(SearchKind.DELETED, (), 0)
-        search = current_services().search.deleted
+        search = current_services().features.search.deleted
         entries, total = await search.find(self.viewer.read_access, self.query, self.limit, self.coverage)
         return SearchHitGroup(
             SearchKind.DELETED, [await build_deleted_hit(self.viewer, entry) for entry in entries], total
@@ -127,7 +129,7 @@ class CertificateSearch:
 
     async def _find_revoked(self) -> SearchHitGroup:
         visible = build_audit_search(self.viewer.read_access, AuditFilterQuery())
-        entries = await current_services().search.revoked.find(visible, self.query, self.coverage)
+        entries = await current_services().features.search.revoked.find(visible, self.query, self.coverage)
         hits = [await build_revoked_hit(self.viewer, entry) for entry in entries[: self.limit]]
         return SearchHitGroup(SearchKind.REVOKED, hits, len(entries))
 
@@ -135,7 +137,7 @@ class CertificateSearch:
         """Return the current, earlier and deleted certificates, with all versions that have the identifier."""
         earlier = SearchHitGroup(SearchKind.EARLIER, (), 0)
         listed = {(hit.id, hit.serial) for hit in (*current.first, *deleted.first)}
-        search = current_services().search.versions
+        search = current_services().features.search.versions
         for match in await search.find(self.viewer.read_access, self.query.identifiers, self.coverage):
             if (match.record.key, match.serial) in listed or (match.is_deleted and not self._may_read):
                 continue
@@ -154,14 +156,14 @@ class CertificateSearch:
         hits = []
         for record in records:
             with suppress(CertificateNotFound):  # deleted during the search
-                entry = await current_services().catalogue.certificates.get_entry(record.id)
+                entry = await current_services().monitoring.catalogue.certificates.get_entry(record.id)
                 if self.viewer.read_access.covers(entry.certificate):
                     hits.append(await build_current_hit(self.viewer, entry))
         return hits
 
     async def _find_discovered(self, *, is_identified: bool) -> SearchHitGroup:
         query = self.query
-        visible = await current_services().discovery.list_visible_certificates(self.viewer.read_access)
+        visible = await current_services().features.discovery.list_visible_certificates(self.viewer.read_access)
         matches = []
         without_fingerprint = 0
         async for entry in CooperativeIterator(visible):

@@ -46,7 +46,9 @@ async def search_everything(
     groups = await _search_all_kinds(viewer, query, candidates, limit, coverage)
     corrected_text = ""
     if correct_typos and not (groups or query.identifiers):
-        vocabulary = await current_services().catalogue.certificates.get_search_vocabulary(viewer.read_access)
+        vocabulary = await current_services().monitoring.catalogue.certificates.get_search_vocabulary(
+            viewer.read_access
+        )
         vocabulary |= {word for entries in candidates.values() for words, _ in entries for word in words.split()}
         corrected_text = await compute_in_thread(correct_search_typos, query.text, vocabulary)
         if corrected_text != query.text.casefold():

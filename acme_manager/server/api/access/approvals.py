@@ -96,7 +96,7 @@ async def list_approvals() -> Response:
     status = parse_query(ApprovalQuery).status
 
     async def list_matches() -> list[ApprovalRequest]:
-        requests = await current_services().approvals.list_visible_requests(participant)
+        requests = await current_services().features.approvals.list_visible_requests(participant)
         return [request for request in requests if status in {"", request.status}]
 
     return await paginate_as_json(list_matches, attrgetter("sort_key"), build_approval_response)
@@ -107,7 +107,9 @@ async def list_approvals() -> Response:
 async def get_approval(id: str) -> Response:
     """Show an approval request."""
     return json_response(
-        build_approval_response(current_services().approvals.get_request(id, _authenticate_participant(Scope.READ)))
+        build_approval_response(
+            current_services().features.approvals.get_request(id, _authenticate_participant(Scope.READ))
+        )
     )
 
 
@@ -135,7 +137,7 @@ async def request_approval() -> Response:
             )
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending)
-        approvals = current_services().approvals
+        approvals = current_services().features.approvals
         await approvals.set_purpose(certificate.owner, pending.ids, purpose)
         requests = [request for request in approvals.list_requests(certificate.owner) if request.id in pending.ids]
         return json_response([build_approval_response(request) for request in requests])
@@ -239,7 +241,9 @@ async def list_questions() -> Response:
     """
     participant = _authenticate_participant(Scope.READ)
     questions = []
-    async for request in CooperativeIterator(await current_services().approvals.list_visible_requests(participant)):
+    async for request in CooperativeIterator(
+        await current_services().features.approvals.list_visible_requests(participant)
+    ):
         teams = list(request.outstanding_teams)
         if request.status is ApprovalStatus.PENDING and (
             participant.token is None or participant.token.username in teams
@@ -272,7 +276,7 @@ async def answer_question() -> Response:
     params = await read_json_body(LegacyApprovalDecisionParams, strict=True)
     current_request().set_audit_subject(build_owned_subject(ObjectKind.APPROVAL, params.owner, params.name))
     current_request().set_audit_detail("yes" if params.agree else "no")
-    approvals = current_services().approvals
+    approvals = current_services().features.approvals
     requests = _find_decidable_requests(params, participant)
     if params.agree:
         await approvals.approve(requests[0].id, participant)
@@ -288,7 +292,7 @@ def _find_decidable_requests(
 ) -> Sequence[ApprovalRequest]:
     """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
     requests = []
-    for request in current_services().approvals.list_requests(params.owner) if params.owner else ():
+    for request in current_services().features.approvals.list_requests(params.owner) if params.owner else ():
         if (request.owner, request.name) != (params.owner, params.name):
             continue
         if params.issuer and request.issuer not in {params.issuer, ALL_ISSUERS}:

@@ -149,7 +149,9 @@ async def switch_to_automatic_renewal() -> Response:
     owner = authorize_and_set_request_owner(viewer, Scope.UPDATE)
     id = params.to_certificate_id(owner)
     current_request().set_audit_subject(id)
-    certificate = await current_services().imports.automation.switch(viewer.get_acting_token(owner), id, params)
+    certificate = await current_services().features.imports.automation.switch(
+        viewer.get_acting_token(owner), id, params
+    )
     return json_response(certificate_to_json(certificate))
 
 
@@ -176,7 +178,7 @@ async def list_csrs() -> Response:
     """
     viewer = await require_viewer()
     imports.require_csr_reader(viewer)
-    list_rows = partial(current_services().imports.csrs.list_visible, viewer.read_access)
+    list_rows = partial(current_services().features.imports.csrs.list_visible, viewer.read_access)
     return await paginate_as_json(list_rows, lambda pending: (pending.certificate.key,), _convert_csr)
 
 

@@ -141,7 +141,11 @@ async def replace_key() -> Response:
     certificate = current_services().certificates.actions.get_for_change(id, caller)
     reason = parse_permanent_revocation_reason(params.reason)
     operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
-    readers = await current_services().key_compromise.list_tokens_reading_new_key(certificate) if caller is None else ()
+    readers = (
+        await current_services().features.bulk.key_compromise.list_tokens_reading_new_key(certificate)
+        if caller is None
+        else ()
+    )
     body = KeyReplacementResponse(
         operation=operation.id,
         old_serial=certificate.serial,

@@ -357,7 +357,7 @@ async def show_certificate_details() -> Response:
     app_services = current_services()
     certificate_id = parse_certificate_lookup(parse_owner(viewer))
     certificate = app_services.certificates.actions.get_metadata(certificate_id, viewer.read_access)
-    entry = await app_services.catalogue.certificates.get_entry(certificate.id)
+    entry = await app_services.monitoring.catalogue.certificates.get_entry(certificate.id)
     stored = await read_chain_and_versions(certificate.id)
     deployments = await app_services.hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
     places = await query_deployments(viewer, entry, PageRequest(limit=_MAX_LISTED_DEPLOYMENTS))
@@ -386,7 +386,7 @@ async def show_certificate_details() -> Response:
         versions=stored.versions,
         chain=stored.chain,
         downloads=downloads,
-        tlsa=dict(app_services.tlsa.build_dane_summary(certificate).statuses),
+        tlsa=dict(app_services.features.tlsa.build_dane_summary(certificate).statuses),
         warnings=stored.warnings,
         storage_error=stored.read_error,
     )
@@ -518,7 +518,7 @@ async def _select_page_by_offset(
 ) -> Page[CatalogueEntry]:
     """Return a page without sorting the other pages, which most callers never read."""
     services = current_services()
-    page = await services.catalogue.certificates.query_page(access, query)
+    page = await services.monitoring.catalogue.certificates.query_page(access, query)
     if page.has_next_page and query.sort in _CHANGE_TIME_GETTERS:
         pager.newest = max(map(_CHANGE_TIME_GETTERS[query.sort], services.certificates.actions.list(access)), default=0)
     return page
@@ -530,7 +530,7 @@ async def _select_page_after_cursor(
     services = current_services()
 
     async def list_unmoved_rows() -> Sequence[KeyedRow[CatalogueRow]]:
-        rows = await services.catalogue.certificates.list_sorted_rows(access, query)
+        rows = await services.monitoring.catalogue.certificates.list_sorted_rows(access, query)
         get_change_time = _CHANGE_TIME_GETTERS.get(query.sort)
         if get_change_time is None:
             return rows
@@ -541,7 +541,9 @@ async def _select_page_after_cursor(
         ]
 
     page = await pager.select_from_sorted(list_unmoved_rows, descending=query.descending)
-    return page.with_rows(await services.catalogue.certificates.build_entries(page.rows, services.clock.now()))
+    return page.with_rows(
+        await services.monitoring.catalogue.certificates.build_entries(page.rows, services.clock.now())
+    )
 
 
 def _build_catalogue_query(query: CertificateSearchQuery, page: PageRequest) -> CatalogueQuery:

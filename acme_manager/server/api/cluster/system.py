@@ -135,7 +135,7 @@ async def show_metrics() -> Response:
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     eof_marker = b"# EOF\n" if openmetrics else b""
-    certificates = await current_services().catalogue.certificate_metrics.render_metrics(
+    certificates = await current_services().monitoring.catalogue.certificate_metrics.render_metrics(
         openmetrics=openmetrics,
         due_only=query.certificates == "due",
         due_tokens_only=query.tokens == "due",
@@ -150,9 +150,11 @@ async def show_metrics() -> Response:
 
 
 async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
-    collector = current_services().alerts.collector
+    collector = current_services().monitoring.alerts.collector
     try:
-        if current_services().catalogue.certificates.is_rebuilding():  # waiting could time out the whole scrape
+        if (
+            current_services().monitoring.catalogue.certificates.is_rebuilding()
+        ):  # waiting could time out the whole scrape
             return []
         health = await collector.report_health(Reader())
         if not health.is_complete:

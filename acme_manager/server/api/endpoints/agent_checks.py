@@ -44,7 +44,7 @@ async def list_due_checks() -> Response:
     caller = require_agent_token()
     host = parse_query(DueChecksQuery).host
     validate_host_name(host)
-    checker = current_services().endpoints.checker
+    checker = current_services().features.endpoints.checker
     endpoints = {endpoint.id: endpoint for endpoint in list_due_endpoints(caller, host)}
     plans = {id: await checker.plan_probe(endpoint) for id, endpoint in endpoints.items()}
     confirmed = {id: plan.confirmed for id, plan in plans.items()}
@@ -59,7 +59,7 @@ async def submit_check_result(id: str) -> Response:
     """Report what an agent has seen at an endpoint. The server validates the certificates."""
     caller = require_agent_token()
     report = await read_json_body(EndpointProbeReport)
-    services = current_services().endpoints
+    services = current_services().features.endpoints
     endpoint = services.registry.endpoints.get(f"{caller.username}/{id}")
     if endpoint is None or not may_check_endpoint(caller, endpoint):
         raise NotFound("the endpoint was removed, or is not assigned to this agent: fetch the due checks again")

@@ -220,7 +220,7 @@ async def list_lan_names() -> Response:
     viewer = Viewer.from_api_key(require_api_key())
     viewer.require_admin_or_auditor()
     certificate = find_certificate(viewer, parse_query(LanNamesQuery).certificate)
-    return _build_lan_names_response(await current_services().endpoints.lan_names.preview(certificate))
+    return _build_lan_names_response(await current_services().features.endpoints.lan_names.preview(certificate))
 
 
 @routes.post("/lan-names")
@@ -275,7 +275,7 @@ async def delete_endpoint(id: str) -> Response:
 
 
 def _build_lan_names_response(names: list[LanName]) -> Response:
-    is_enabled = current_services().endpoints.lan_names.is_enabled
+    is_enabled = current_services().features.endpoints.lan_names.is_enabled
     return json_response(LanNamesResponse(enabled=is_enabled, names=names, ports=STANDARD_PORTS))
 
 

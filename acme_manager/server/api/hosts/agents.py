@@ -266,7 +266,7 @@ async def submit_legacy_discovery() -> Response:
 async def _store_discovered_certificates() -> Response:
     caller = require_token(Scope.REPORT)
     discovered = await read_json_body(DiscoveryReport, strict=True)
-    await current_services().discovery.record_submission(caller.username, discovered, reporter=caller.id)
+    await current_services().features.discovery.record_submission(caller.username, discovered, reporter=caller.id)
     return Response(b"", 204)
 
 

@@ -67,7 +67,7 @@ async def propose_host_certificates() -> Response:
     token = require_agent_token() if has_bearer_authorization() else None
     migration_id = InvitationCode.parse(params.code).host_id
     with throttling_wrong_codes(migration_id):
-        migration = await current_services().migrations.store.find(migration_id)
+        migration = await current_services().features.migrations.store.find(migration_id)
     if migration is None:
         raise Conflict("this install command is for one certificate: run the command without --migrate")
     await require_usable_command(migration)
@@ -96,7 +96,7 @@ async def wait_for_host_migration() -> Response:
         raise InvalidRequest(f"'wait' must be from 0 to {MAX_MIGRATION_WAIT_SECONDS} seconds", "wait")
     await _authenticate_host(params)
     started_at = trio.current_time()
-    migration = await current_services().migrations.orders.wait_for_progress(params.id, params.wait)
+    migration = await current_services().features.migrations.orders.wait_for_progress(params.id, params.wait)
     current_request().long_poll_seconds = trio.current_time() - started_at
     return json_response(_build_status(migration))
 
@@ -129,7 +129,7 @@ async def grant_host_certificates() -> Response:
     current_token = require_agent_token() if has_bearer_authorization() else None
     migration = await _authenticate_host(params)
     host = identify_enrolling_host(migration.host, migration.machine_id, current_token)
-    migrations = current_services().migrations
+    migrations = current_services().features.migrations
     token, bearer = await migrations.grants.grant_issued(migration.id, host)
     is_new = bool(bearer) and token.id != migration.token_id
     audit_host_token(current_token, token, require_confirmer(migration) if is_new else None)
@@ -156,7 +156,7 @@ async def report_host_migration() -> Response:
 async def _authenticate_host(credentials: MigrationCredentials) -> Migration:
     """Return the migration whose proposal came with this secret. Raises NotFound, RateLimited."""
     with throttling_wrong_codes(credentials.id):
-        migration = await current_services().migrations.store.get(credentials.id)
+        migration = await current_services().features.migrations.store.get(credentials.id)
         if migration.host and not secret_matches_hash(credentials.secret, migration.secret_hash):
             raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
     if not migration.host:
@@ -180,7 +180,7 @@ def _build_status(migration: Migration) -> MigrationStatus:
         state=migration.state,
         owner=migration.owner,
         issuer=migration.issuer,
-        staging=current_services().migrations.planner.is_staging(migration),
+        staging=current_services().features.migrations.planner.is_staging(migration),
         given_names=migration.given_names,
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
@@ -199,7 +199,7 @@ def _convert_selection(migration: Migration, selection: Selection) -> SelectedCe
     )
     if selection.order is not OrderState.ISSUED:
         return selected
-    certificate = current_services().migrations.rights.find_certificate(migration, selection)
+    certificate = current_services().features.migrations.rights.find_certificate(migration, selection)
     if certificate is None:
         return replace(selected, order=OrderState.NOT_ORDERED)
     return replace(

@@ -90,7 +90,7 @@ async def list_host_migrations() -> Response:
     """List the migrations that have a proposal. GET `/api/v1/enrollments` lists the unused install commands."""
     await current_services().access.freshness.catch_up_with_storage()
     return await paginate_as_json(
-        current_services().migrations.store.list_proposed,
+        current_services().features.migrations.store.list_proposed,
         attrgetter("sort_key"),
         _summarize_migration,
     )
@@ -98,7 +98,9 @@ async def list_host_migrations() -> Response:
 
 def _summarize_migration(migration: Migration) -> MigrationSummaryResponse:
     summary = msgspec.convert(migration, MigrationSummaryResponse, from_attributes=True)
-    return msgspec.structs.replace(summary, state=current_services().migrations.rights.determine_state(migration))
+    return msgspec.structs.replace(
+        summary, state=current_services().features.migrations.rights.determine_state(migration)
+    )
 
 
 @routes.get("/<id>")

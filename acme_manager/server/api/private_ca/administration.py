@@ -109,12 +109,12 @@ async def restore_revocations(name: str) -> Response:
         raise InvalidRequest("send either 'serials' or 'crl': exactly one of the two fields is required", "crl")
     restored = 0
     if params.crl:
-        result = await current_services().private_cas.restore_revocations(name, params.crl)
+        result = await current_services().features.private_cas.restore_revocations(name, params.crl)
         droppable = result.droppable
         restored = result.restored
     else:
         serials = {parse_serial(serial, "serials") for serial in params.serials}
-        droppable = await current_services().private_cas.filter_expired_serials(name, serials)
+        droppable = await current_services().features.private_cas.filter_expired_serials(name, serials)
     if restored:
         request.set_audit_detail(f"serial numbers revoked again: {restored}")
     else:
@@ -144,7 +144,7 @@ async def add_root(name: str) -> Response:
     or as soon as the previous root is retired.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
-    await current_services().private_cas.add_root(name)
+    await current_services().features.private_cas.add_root(name)
     return json_response(await build_root_certificate_responses(name), 201)
 
 

@@ -115,7 +115,7 @@ async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
 async def show_deny_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation and a reason before a request is denied."""
     viewer.require_scope(Scope.UPDATE, viewer.owner, "")
-    request = current_services().approvals.get_deniable_request(form["id"], to_approval_participant(viewer))
+    request = current_services().features.approvals.get_deniable_request(form["id"], to_approval_participant(viewer))
     row = _build_approval_row(viewer, request)
     return await render_page("approvals/deny.html", viewer, row=row, form=form, failure=error)
 
@@ -132,7 +132,9 @@ async def submit_deny_request(viewer: Viewer, form: Form) -> Response:
 async def show_withdraw_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation and a reason before a pending request or an approval is withdrawn."""
     _require_withdrawal_scope(viewer)
-    request = current_services().approvals.get_withdrawable_request(form["id"], to_approval_participant(viewer))
+    request = current_services().features.approvals.get_withdrawable_request(
+        form["id"], to_approval_participant(viewer)
+    )
     row = _build_approval_row(viewer, request)
     return await render_page("approvals/withdraw.html", viewer, row=row, form=form, failure=error)
 
@@ -142,7 +144,9 @@ async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
     """Withdraw a pending request, or an approval."""
     _require_withdrawal_scope(viewer)
     participant = to_approval_participant(viewer)
-    was_pending = current_services().approvals.get_request(form["id"], participant).status is ApprovalStatus.PENDING
+    was_pending = (
+        current_services().features.approvals.get_request(form["id"], participant).status is ApprovalStatus.PENDING
+    )
     await withdraw_with_audit(form["id"], participant, form["reason"])
     return redirect_to("approvals", flash="request-withdrawn" if was_pending else "withdrawn")
 
@@ -184,7 +188,7 @@ def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest
     participant = to_approval_participant(viewer)
     return [
         _build_approval_row(viewer, request)
-        for request in current_services().approvals.list_requests(queued.owner)
+        for request in current_services().features.approvals.list_requests(queued.owner)
         if request.id in queued.approval_ids and participant.may_view(request)
     ]
 
@@ -193,7 +197,7 @@ async def list_queued_request_rows(viewer: Viewer) -> Sequence[QueuedRequestRow]
     """Return the queued certificate requests that the viewer may see, each with the status that blocks it."""
     rows = []
     async for queued in CooperativeIterator(list_visible_queued_requests(viewer)):
-        statuses = current_services().approvals.collect_statuses(queued.owner, queued.approval_ids)
+        statuses = current_services().features.approvals.collect_statuses(queued.owner, queued.approval_ids)
         rows.append(
             QueuedRequestRow(queued, next((status for status in _BLOCKING_STATUSES if status in statuses), None))
         )
@@ -218,7 +222,7 @@ def _build_approval_row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow
     teams = participant.list_represented_teams(request)
     is_open = status in {ApprovalStatus.PENDING, ApprovalStatus.DENIED}
     awaits_viewer = is_open and any(team in request.outstanding_teams for team in teams)
-    is_own = awaits_viewer and current_services().approvals.is_applicant(participant, request)
+    is_own = awaits_viewer and current_services().features.approvals.is_applicant(participant, request)
     if status is ApprovalStatus.PENDING:
         # Administrators could withdraw any request, but are offered Deny for the requests of other users.
         may_withdraw = participant.may_cancel(request) and (is_own or not viewer.admin)
@@ -226,7 +230,7 @@ def _build_approval_row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow
         may_withdraw = status is ApprovalStatus.APPROVED and bool(teams)
     return ApprovalRow(
         request=request,
-        requester=current_services().approvals.describe_requester(request),
+        requester=current_services().features.approvals.describe_requester(request),
         requested_at=from_unix_milliseconds(request.requested_at) if request.requested_at else None,
         is_own=is_own,
         may_approve=awaits_viewer and not is_own,

@@ -41,7 +41,9 @@ def preselect_default_issuer(form: Form, issuers: IssuersByPurpose) -> Form:
 async def preselect_latest_issuer(viewer: Viewer, form: Form, owner: str, issuers: IssuersByPurpose) -> Form:
     """Select the issuer of the owner's latest certificate, if the form offers it for servers."""
     query = CatalogueQuery(traits={"owner": owner}, sort="issued", descending=True, limit=1)
-    for latest in (await current_services().catalogue.certificates.query_page(viewer.read_access, query)).rows:
+    for latest in (
+        await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
+    ).rows:
         if any(issuer.name == latest.certificate.issuer for issuer in issuers[CertificatePurpose.SERVER]):
             return form.with_values(issuer=latest.certificate.issuer)
     return form

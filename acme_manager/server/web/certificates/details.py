@@ -122,7 +122,7 @@ async def show_certificate_page() -> Response:
     queued = (
         None
         if wants_json() or find_visible_certificate(viewer, certificate_id)
-        else current_services().queued_requests.get(certificate_id)
+        else current_services().features.queued_requests.get(certificate_id)
     )
     if queued is not None and queued in list_visible_queued_requests(viewer):
         return await render_page(
@@ -142,7 +142,7 @@ async def show_certificate_page() -> Response:
         attempts = service.get_attempts(certificate_id, viewer.read_access)
         return await _render_existing_certificate(
             viewer,
-            await current_services().catalogue.certificates.get_entry(
+            await current_services().monitoring.catalogue.certificates.get_entry(
                 service.get_metadata(certificate_id, viewer.read_access).id
             ),
             attempts,
@@ -241,7 +241,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
         "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
-        "dane": services.tlsa.build_dane_summary(record),
+        "dane": services.features.tlsa.build_dane_summary(record),
         "earlier_versions": [
             version for version in distinct_valid_versions(stored.versions) if version.fingerprint != record.fingerprint
         ],
@@ -262,7 +262,9 @@ async def _build_actions_context(
     prefers_client = has_both_purposes and parse_query(CertificatePageQuery).usage == CertificatePurpose.CLIENT
     is_for_clients = is_client_only or prefers_client
     permitted = list_permitted_certificate_actions(viewer, entry, is_ordering=is_ordering)
-    cause, fix = await diagnose_certificate(current_services().alerts.collector, entry, current_services().clock.now())
+    cause, fix = await diagnose_certificate(
+        current_services().monitoring.alerts.collector, entry, current_services().clock.now()
+    )
     cause_action = find_cause_action(viewer, fix)
     step = find_first_permitted_step(fix, permitted, can_fix_cause=cause_action is not None)
     endpoint = current_server_endpoint()
@@ -349,7 +351,9 @@ async def _render_requested_or_deleted_certificate(
     cause_action = None
     if newest and newest.request and condition:
         case = CertificateCase(id=certificate_id, has_certificate=False, about=newest.request, condition=condition)
-        cause_action = find_cause_action(viewer, CertificateFixes(current_services().alerts.collector).choose(case))
+        cause_action = find_cause_action(
+            viewer, CertificateFixes(current_services().monitoring.alerts.collector).choose(case)
+        )
     return await render_page(
         "certificates/unissued.html",
         viewer,

@@ -162,7 +162,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     current_request().changes_only_memory = True
     await _dismiss_replaced_request(viewer, form, certificate_id)
     # This request replaces an earlier one.
-    await current_services().queued_requests.dismiss(certificate_id)
+    await current_services().features.queued_requests.dismiss(certificate_id)
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
     return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
 
@@ -583,7 +583,7 @@ async def _build_update_form_context(
         if reissue_fields is None
         else [_REISSUE_FIELD_LABELS.get(field, FIELD_LABELS.get(field, field)).lower() for field in reissue_fields]
     )
-    condition = (await current_services().catalogue.certificates.get_entry(current.id)).condition
+    condition = (await current_services().monitoring.catalogue.certificates.get_entry(current.id)).condition
     return build_form_fields_context(
         form.with_values(move_to=form["move_to"] or current.next_issuer),
         choices,

@@ -102,7 +102,7 @@ async def show_csr_list() -> Response:
     """List the pending CSRs that the viewer may see."""
     viewer = await get_current_viewer()
     imports.require_csr_reader(viewer)
-    visible = await current_services().imports.csrs.list_visible(viewer.read_access)
+    visible = await current_services().features.imports.csrs.list_visible(viewer.read_access)
     page = await paginate(visible, lambda pending: (pending.certificate.key,))
     return await render_page("certificates/csr_list.html", viewer, page=page)
 
@@ -112,7 +112,7 @@ async def show_csr(viewer: Viewer, form: Form, error: BaseException | None) -> R
     """Show a pending CSR, with the form that cancels the CSR."""
     imports.require_csr_reader(viewer)
     id = _parse_identity(form).to_certificate_id(parse_form_owner(viewer, form))
-    csrs = current_services().imports.csrs
+    csrs = current_services().features.imports.csrs
     pending = await csrs.get_visible(id, viewer.read_access)
     return await render_page(
         "certificates/csr.html",
@@ -163,7 +163,7 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     order, notes = await complete_update(viewer, caller, build_order_params(certificate, params), certificate)
     if notes:
         params = attrs.evolve(params, dns_challenge=order.dns_challenge)
-    await current_services().imports.automation.begin_switch(caller, certificate.id, params)
+    await current_services().features.imports.automation.begin_switch(caller, certificate.id, params)
     return redirect_to(build_certificate_page_url(certificate, flash="renewing"))
 
 

@@ -39,7 +39,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
     """Show who generates the new key, and which tokens can read it."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     readers = (
-        await current_services().key_compromise.list_tokens_reading_new_key(certificate)
+        await current_services().features.bulk.key_compromise.list_tokens_reading_new_key(certificate)
         if viewer.can_manage_tokens(certificate.owner)
         else ()
     )

@@ -149,7 +149,7 @@ async def show_certificates_page() -> Response:
         table_query = CertificateTableQuery()
         query = _build_catalogue_query(table_query)
         query_error = str(error)
-    result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
+    result = await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
     filters = _extract_active_filters(table_query)
     requested_columns = ",".join(table_query.columns)
     columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
@@ -161,7 +161,7 @@ async def show_certificates_page() -> Response:
         all_matches_fields = await _build_fields_for_all_matches(query, result.total, is_filtered=bool(filters))
     failed_requests = []
     if not shows_list_tools():
-        catalogue = current_services().catalogue.certificates
+        catalogue = current_services().monitoring.catalogue.certificates
         failed_requests = await catalogue.list_failed_first_requests(viewer.read_access, _MAX_FAILED_REQUESTS)
     response = await render_page(
         "certificates/list.html",
@@ -232,7 +232,7 @@ async def _list_certificates_as_json(viewer: Viewer) -> Response:
         certificates = current_services().certificates.actions.list(viewer.read_access)
         total = len(certificates)
     else:
-        result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
+        result = await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
         certificates = [entry.certificate for entry in result.rows]
         total = result.total
     response = stream_encoded_json_list(iter_legacy_certificate_records(certificates, viewer))
@@ -245,7 +245,7 @@ async def export_certificates_csv() -> Response:
     """Return all matches as CSV, with every column."""
     viewer = await get_current_viewer()
     query = replace(_build_catalogue_query(parse_query(CertificateTableQuery)), offset=0, limit=_UNLIMITED)
-    result = await current_services().catalogue.certificates.query_page(viewer.read_access, query)
+    result = await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
     return await make_certificates_csv(result.rows)
 
 
@@ -324,7 +324,7 @@ async def _build_fields_for_all_matches(
     if total > _MAX_SELECTED_SERIALS:
         return None
     all_pages = replace(query, offset=0, after=None, limit=_UNLIMITED)
-    matches = await current_services().catalogue.certificates.query_page(ALL_CERTIFICATES, all_pages)
+    matches = await current_services().monitoring.catalogue.certificates.query_page(ALL_CERTIFICATES, all_pages)
     return {"serials": ",".join(entry.certificate.serial for entry in matches.rows if entry.certificate.serial)}
 
 

@@ -38,7 +38,7 @@ async def script(code: str) -> Response:
         endpoint = require_script_endpoint()
         invitation_id = InvitationCode.parse(code).host_id
         with throttling_wrong_codes(invitation_id):
-            migration = await current_services().migrations.store.find(invitation_id)
+            migration = await current_services().features.migrations.store.find(invitation_id)
         if migration is not None:
             await require_usable_command(migration)
             return await _render_shell_script("install.sh", endpoint, code=code, web_server="", migrate="1")

@@ -70,7 +70,7 @@ async def submit_resume_receiver(_viewer: Viewer, form: Form) -> Response:
 async def _render_notifications_page(
     viewer: Viewer, test_result: NotificationAttempt | None = None, receiver_name: str = ""
 ) -> Response:
-    notifier = current_services().notifier
+    notifier = current_services().monitoring.notifier
     receivers = await notifier.load_definitions()
     return await render_page_or_json(
         "notifications.html",
@@ -96,7 +96,7 @@ def _build_page_json(receiver: NotificationReceiver) -> dict[str, Any]:
         "timezone": receiver.timezone,
         "after": receiver.after,
         "digest": receiver.digest,
-        "last": current_services().notifier.get_last_attempt(receiver.name),
+        "last": current_services().monitoring.notifier.get_last_attempt(receiver.name),
     }
 
 
@@ -150,7 +150,7 @@ async def submit_save_receiver(_viewer: Viewer, form: Form) -> Response:
 async def show_delete_receiver_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show what deleting a receiver would do, and ask for confirmation."""
     receiver = await _find_stored_receiver(form["name"])
-    others = [other for other in current_services().notifier.receivers if other.name != receiver.name]
+    others = [other for other in current_services().monitoring.notifier.receivers if other.name != receiver.name]
     return await render_page(
         "receiver_delete.html",
         viewer,

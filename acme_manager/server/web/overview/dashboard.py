@@ -112,13 +112,13 @@ async def show_overview_page() -> Response:
     viewer = await get_current_viewer()
     services = current_services()
     zone = get_browser_time_zone()
-    overview = await services.catalogue.certificates.build_overview(viewer.read_access, zone=zone)
+    overview = await services.monitoring.catalogue.certificates.build_overview(viewer.read_access, zone=zone)
     visible = await collect_visible_alerts(viewer, overview)
     outage = await explain_first_outage(viewer, visible)
     if wants_json():
         return json_response(await _build_overview_json(viewer, overview, visible, outage))
     is_large = get_features_in_use().many_certificates
-    expiry = await services.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
+    expiry = await services.monitoring.catalogue.certificates.summarize_expiry(viewer.read_access, zone)
     return await render_page(
         "home.html",
         viewer,
@@ -137,7 +137,7 @@ async def show_overview_page() -> Response:
         alert_rows=await build_alert_rows(viewer, visible),
         unlisted_alert_count=max(0, sum(map(is_about_certificates, visible.alerts)) - MAX_LISTED_GROUPS),
         silences=[(silence, can_manage_silences(viewer, silence.owner)) for silence in list_visible_silences(viewer)],
-        remaining={} if viewer.public else await services.discovery.count_remaining(viewer.read_access),
+        remaining={} if viewer.public else await services.features.discovery.count_remaining(viewer.read_access),
         expiry=expiry,
         chart=ExpiryChart(expiry),
         next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),
@@ -146,9 +146,9 @@ async def show_overview_page() -> Response:
         low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
         cluster=ClusterStatusView(),
         storage_error=services.health.checker.storage_error,
-        has_receivers=bool(services.notifier.receivers),
-        has_paused_receivers=bool(services.notifier.paused_names),
-        lacks_receivers=viewer.is_admin_or_auditor and not services.notifier.has_receiver_for_all_alerts,
+        has_receivers=bool(services.monitoring.notifier.receivers),
+        has_paused_receivers=bool(services.monitoring.notifier.paused_names),
+        lacks_receivers=viewer.is_admin_or_auditor and not services.monitoring.notifier.has_receiver_for_all_alerts,
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
     )
 
@@ -173,7 +173,7 @@ async def _list_certificate_rows(viewer: Viewer) -> Sequence[CertificateRow]:
     """Return all certificates of a small installation, sorted by name so that each row keeps its place."""
     services = current_services()
     query = CatalogueQuery(sort="domain", limit=LARGE_FROM_CERTIFICATES)
-    page = await services.catalogue.certificates.query_page(viewer.read_access, query)
+    page = await services.monitoring.catalogue.certificates.query_page(viewer.read_access, query)
     places = PageRequest(limit=_MAX_PLACES_PER_ROW)
     return [CertificateRow(entry, await query_deployments(viewer, entry, places)) for entry in page.rows]
 
@@ -204,7 +204,7 @@ def _build_health_figure(totals: HealthTotals, level: HealthLevel, severity: Sev
 
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
-    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
+    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.features.approvals.is_in_use()):
         return await _build_approval_figure(viewer)
     totals = await services.hosts.catalogue.count_hosts(viewer.read_access)
     return KeyFigure(

@@ -70,7 +70,7 @@ async def serve_heatmap_image() -> Response:
     """Return the heatmap for now, or as projected for `ahead` days from now."""
     viewer = await get_current_viewer()
     unix_now = current_services().clock.now().timestamp()
-    rows = await current_services().catalogue.certificates.list_rows_by_expiry(viewer.read_access)
+    rows = await current_services().monitoring.catalogue.certificates.list_rows_by_expiry(viewer.read_access)
     days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, parse_query(HeatmapQuery).ahead)
     checkpoints = PeriodicYielder()
     cells = bytearray()
@@ -88,7 +88,7 @@ async def serve_heatmap_image() -> Response:
 async def redirect_to_heatmap_selection() -> Response:
     """Redirect to the certificate in one cell, or to the table filtered to the cells from `first` to `last`."""
     viewer = await get_current_viewer()
-    rows = await current_services().catalogue.certificates.list_rows_by_expiry(viewer.read_access)
+    rows = await current_services().monitoring.catalogue.certificates.list_rows_by_expiry(viewer.read_access)
     query = parse_query(HeatmapQuery)
     first, last = sorted((query.first, query.last))
     selected = rows[first : last + 1]

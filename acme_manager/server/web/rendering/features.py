@@ -55,10 +55,10 @@ def _detect_features(viewer: Viewer) -> FeaturesInUse:
     size = services.installation_size
     return FeaturesInUse(
         owners=not access.owners.find_default_owner() or bool(access.teams.list_teams()),
-        approvals=services.approvals.is_in_use() or bool(config.acme_server.approval),
+        approvals=services.features.approvals.is_in_use() or bool(config.acme_server.approval),
         offboarding=bool(config.ui.oidc or access.offboarded_users.list_offboarded()),
         labels=size.has_labels(),
         many_certificates=size.is_large,
-        bulk_operations=size.is_large or bool(services.operations.list_operations()),
+        bulk_operations=size.is_large or bool(services.features.bulk.operations.list_operations()),
         cluster=is_cluster,
     )

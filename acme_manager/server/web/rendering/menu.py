@@ -186,7 +186,7 @@ async def build_navigation(viewer: Viewer, alerts: AlertCount | None = None) -> 
     counts = await _count_page_items(viewer)
     with suppress(Unavailable):
         # No page waits for a rebuild of the catalogue, only to show this number.
-        if alerts is None and not current_services().catalogue.certificates.is_rebuilding():
+        if alerts is None and not current_services().monitoring.catalogue.certificates.is_rebuilding():
             alerts = await count_visible_alerts(viewer)
     if alerts is not None:
         counts["./"] = alerts.total
@@ -201,7 +201,8 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "findings": not viewer.public,
         "endpoints": not viewer.public,
         "operations": viewer.is_admin_or_auditor,
-        "approvals": viewer.is_admin_or_auditor or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()),
+        "approvals": viewer.is_admin_or_auditor
+        or (viewer.has_scope(Scope.READ) and services.features.approvals.is_in_use()),
         "readiness": viewer.is_admin_or_auditor,
         "audit": viewer.can_read_audit_log,
         "teams": viewer.is_admin_or_auditor or viewer.is_team_member,
@@ -247,7 +248,7 @@ async def count_pending_approvals(viewer: Viewer) -> int:
     """Count the pending approval requests that the viewer may see."""
     if viewer.public:
         return 0
-    return await current_services().approvals.count_pending_requests(to_approval_participant(viewer))
+    return await current_services().features.approvals.count_pending_requests(to_approval_participant(viewer))
 
 
 def count_pending_acme_clients(viewer: Viewer) -> int:

@@ -25,7 +25,7 @@ routes = Blueprint("ui_readiness", __name__, url_prefix="/ui")
 async def show_compliance_report() -> Response:
     """Show the report."""
     viewer = await require_admin_or_auditor()
-    report = await current_services().compliance.build_report()
+    report = await current_services().monitoring.compliance.build_report()
     return await render_page(
         "reports/compliance.html",
         viewer,
@@ -53,12 +53,12 @@ def _list_manual_actions(report: ComplianceReport) -> Sequence[tuple[str, int, s
 async def export_compliance_csv() -> Response:
     """Return the report's figures as CSV, with the category, value and count on each line."""
     await require_admin_or_auditor()
-    return make_compliance_csv(await current_services().compliance.build_report(), "readiness")
+    return make_compliance_csv(await current_services().monitoring.compliance.build_report(), "readiness")
 
 
 @routes.get("/readiness-cyclonedx")
 async def export_compliance_cyclonedx() -> Response:
     """Return all certificates and algorithms as a cryptographic inventory (CycloneDX 1.6)."""
     await require_admin_or_auditor()
-    report = await current_services().compliance.build_report()
+    report = await current_services().monitoring.compliance.build_report()
     return make_cyclonedx_download(report, "readiness")

@@ -26,7 +26,9 @@ routes = Blueprint("ui_inventory", __name__, url_prefix="/ui")
 async def show_inventory_page() -> Response:
     """Show the counts, and the weaknesses."""
     viewer = await get_current_viewer()
-    crypto_inventory = await current_services().catalogue.certificates.build_crypto_inventory(viewer.read_access)
+    crypto_inventory = await current_services().monitoring.catalogue.certificates.build_crypto_inventory(
+        viewer.read_access
+    )
     groups = build_count_groups(crypto_inventory, viewer)
     if not get_features_in_use().owners:
         groups = [group for group in groups if group.filter != "owner"]

@@ -53,7 +53,9 @@ async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
         await cli.run("receiver update generated --url-file url")
         assert "is unchanged" in (await cli.run("receiver update generated")).stdout
         assert "whsec_" not in await cli.text("receiver create piped --type webhook --url-file url", stdin=SECRET)
-        secrets = {receiver.name: receiver.signing_secret for receiver in cli.scene.services.notifier.definitions}
+        secrets = {
+            receiver.name: receiver.signing_secret for receiver in cli.scene.services.monitoring.notifier.definitions
+        }
         assert (secrets["generated"], secrets["piped"]) == (created["signing_secret"], SECRET)
 
 

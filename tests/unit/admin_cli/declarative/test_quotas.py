@@ -70,7 +70,7 @@ async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
         for address in ("old.shop.example", "new.shop.example"):
             text = json.dumps({"version": 1, "endpoints": [{"owner": "shop", "address": address, "agent": "web1"}]})
             await cli.run("apply -f - --yes --prune", SHOP, stdin=text)
-            endpoints = cli.scene.services.endpoints.registry.endpoints.records()
+            endpoints = cli.scene.services.features.endpoints.registry.endpoints.records()
             assert [endpoint.requested_name for endpoint in endpoints] == [address]
 
 

@@ -181,7 +181,7 @@ class Site:
                 await buyer.upload(*files, name=key_type, accept_warnings=True)
             expected = f"alice/{self.case.key_types[-1]}"
             await buyer.send("POST", "endpoints", 201, address=str(self.target), server_name=NAME, certificate=expected)
-            await buyer.api.services.endpoints.checker.check_due_endpoints()
+            await buyer.api.services.features.endpoints.checker.check_due_endpoints()
             (endpoint,) = await buyer.send("GET", "endpoints")
         return [{"healthy": True, "outage": False}[endpoint["health"]["level"]]]
 

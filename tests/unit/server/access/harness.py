@@ -352,11 +352,11 @@ async def given_certificate_for_csr(scene: Scene) -> None:
 
 
 async def given_pending_csr(scene: Scene) -> None:
-    await scene.services.imports.csrs.get_or_create(scene.plain_token, CsrParams(name="bought", domain=DOMAIN))
+    await scene.services.features.imports.csrs.get_or_create(scene.plain_token, CsrParams(name="bought", domain=DOMAIN))
 
 
 async def given_signed_csr(scene: Scene) -> None:
-    pending = await scene.services.imports.csrs.get_or_create(
+    pending = await scene.services.features.imports.csrs.get_or_create(
         scene.plain_token, CsrParams(name="bought", domain=DOMAIN)
     )
     chain = sign_csr(pending.csr) + CA_BUNDLE
@@ -366,7 +366,9 @@ async def given_signed_csr(scene: Scene) -> None:
 async def given_imported_certificate(scene: Scene) -> None:
     await given_signed_csr(scene)
     files = [UploadedFile("chain.pem", scene.values["chain"].encode())]
-    await scene.services.imports.importer.import_files(scene.plain_token, files, "", ImportOptions(name="bought"))
+    await scene.services.features.imports.importer.import_files(
+        scene.plain_token, files, "", ImportOptions(name="bought")
+    )
 
 
 async def given_downloaded_copy(scene: Scene) -> None:
@@ -463,7 +465,7 @@ async def given_lock_out_form(scene: Scene) -> None:
 
 
 async def given_private_ca(scene: Scene) -> None:
-    vars(scene.services)["private_cas"] = RecordingPrivateCas(scene.harness.cluster)
+    vars(scene.services.features)["private_cas"] = RecordingPrivateCas(scene.harness.cluster)
 
 
 async def given_crl(scene: Scene) -> None:
@@ -549,27 +551,27 @@ async def given_discovered_certificate(scene: Scene) -> None:
     report = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )
-    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.features.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 
 async def given_due_endpoint(scene: Scene) -> None:
     """Add an endpoint of an agent, so that no request makes the server connect."""
     endpoint = MonitoredEndpoint(owner="shop", host=DOMAIN, port=8443, agent=HOST)
-    await scene.services.endpoints.store.save("shop", [endpoint])
+    await scene.services.features.endpoints.store.save("shop", [endpoint])
     scene.values["endpoint"] = endpoint.id
 
 
 async def given_name_on_lan(scene: Scene) -> None:
     """Let every name resolve to a LAN address. Without a verified port, no request makes the server connect."""
     configure_common(scene.services, automatic_endpoints=True, admin_lan_endpoints=True)
-    scene.services.endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address(LAN_ADDRESS)})
+    scene.services.features.endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address(LAN_ADDRESS)})
 
 
 async def given_endpoint(scene: Scene) -> None:
     await given_due_endpoint(scene)
-    (endpoint,) = scene.services.endpoints.registry.endpoints.records()
-    await scene.services.endpoints.recorder.record(endpoint, EndpointProbeReport(error="DNS is down"))
+    (endpoint,) = scene.services.features.endpoints.registry.endpoints.records()
+    await scene.services.features.endpoints.recorder.record(endpoint, EndpointProbeReport(error="DNS is down"))
 
 
 async def given_audit_entry(scene: Scene) -> None:
@@ -585,25 +587,25 @@ async def given_approval_request(scene: Scene) -> None:
     """`blog` has requested a certificate for a name that `shop` protects. The request waits for approval."""
     form = {"issuer": "test", "domain": PROTECTED_DOMAIN, "purpose": "checkout"}
     await scene.send(Principal.OTHER_MEMBER, "POST", "/ui/certificate-request", "form", form)
-    (request,) = scene.services.approvals.list_requests()
+    (request,) = scene.services.features.approvals.list_requests()
     scene.values["approval"] = request.id
 
 
 async def given_operation(scene: Scene) -> None:
     selection = OperationParams(owners=("shop",))
     scene.values["operation"] = (
-        await scene.services.operations.start_operation(BulkOperationKind.RENEW, selection, "API key")
+        await scene.services.features.bulk.operations.start_operation(BulkOperationKind.RENEW, selection, "API key")
     ).id
 
 
 async def given_receiver(scene: Scene) -> None:
     receiver = StoredReceiver(name="pager", to="json://127.0.0.1:1")
-    await scene.services.receivers.save_receiver("pager", lambda _: receiver)
+    await scene.services.monitoring.receivers.save_receiver("pager", lambda _: receiver)
 
 
 async def given_paused_receiver(scene: Scene) -> None:
     receiver = StoredReceiver(name="pager", to="json://127.0.0.1:1", paused=True)
-    await scene.services.receivers.save_receiver("pager", lambda _: receiver)
+    await scene.services.monitoring.receivers.save_receiver("pager", lambda _: receiver)
 
 
 STORED_ISSUER = {"ca_dir_url": "https://stored.test/dir"}

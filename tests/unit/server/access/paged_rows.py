@@ -96,7 +96,7 @@ async def add_deleted(scene: Scene, name: str) -> str:
 
 
 async def add_csr(scene: Scene, name: str) -> str:
-    await scene.services.imports.csrs.get_or_create(scene.plain_token, CsrParams(name=name, domain=DOMAIN))
+    await scene.services.features.imports.csrs.get_or_create(scene.plain_token, CsrParams(name=name, domain=DOMAIN))
     return name
 
 
@@ -144,13 +144,17 @@ async def add_offboarded_user(scene: Scene, name: str) -> str:
 
 
 async def add_receiver(scene: Scene, name: str) -> str:
-    await scene.services.receivers.save_receiver(name, lambda _: StoredReceiver(name=name, to="json://127.0.0.1:1"))
+    await scene.services.monitoring.receivers.save_receiver(
+        name, lambda _: StoredReceiver(name=name, to="json://127.0.0.1:1")
+    )
     return name
 
 
 async def add_operation(scene: Scene, _name: str) -> str:
     selection = OperationParams(owners=("shop",))
-    operation = await scene.services.operations.start_operation(BulkOperationKind.RENEW, selection, "API key")
+    operation = await scene.services.features.bulk.operations.start_operation(
+        BulkOperationKind.RENEW, selection, "API key"
+    )
     await send(scene, "POST", f"operations/{operation.id}/abort")
     return f'"id":"{operation.id}"'
 
@@ -165,7 +169,7 @@ async def add_approval_request(scene: Scene, name: str) -> str:
     requested = Certificate(owner="shop", issuer="test", domain=f"{name}.bank.example")
     with suppress(ApprovalPending):
         async with sending_approval_requests():
-            scene.services.approvals.require_approval(requested, requester=scene.plain_token)
+            scene.services.features.approvals.require_approval(requested, requester=scene.plain_token)
     return name
 
 
@@ -177,7 +181,7 @@ async def add_queued_request(scene: Scene, name: str) -> str:
 
 
 async def add_endpoint(scene: Scene, name: str) -> str:
-    await scene.services.endpoints.store.save(
+    await scene.services.features.endpoints.store.save(
         "shop", [MonitoredEndpoint(owner="shop", host=name, port=443, agent=HOST)]
     )
     return name
@@ -187,7 +191,7 @@ async def add_discovered_certificate(scene: Scene, name: str) -> str:
     discovered = make_certificate(f"{name}.example", f"{name}.example", by="Another CA")
     item = DiscoveryReportItem(certificate=pem(discovered), place=f"{name}:443")
     report = DiscoveryReport(by=name, found=(item,))
-    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
+    await scene.services.features.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     return name
 
 

@@ -257,9 +257,9 @@ async def test_discovery_alert_is_hidden_from_a_token_that_may_not_see_the_certi
     async with open_scene(tmp_path) as scene:
         certificate = make_certificate(DOMAIN, DOMAIN, "old.shop.example", by="Another CA")
         found = DiscoveryReportItem(certificate=pem(certificate), place="lb:443")
-        await scene.services.discovery.record_submission("shop", DiscoveryReport(by="scanner", found=(found,)))
+        await scene.services.features.discovery.record_submission("shop", DiscoveryReport(by="scanner", found=(found,)))
         scene.services.clock.at += timedelta(days=1)
-        await scene.services.discovery.refresh_notifications()
+        await scene.services.features.discovery.refresh_notifications()
         assert await Caller(scene, Principal.PLAIN_TOKEN).get("/alerts?q=discovered")
         assert await Caller(scene, Principal.RESTRICTED_TOKEN).get("/alerts?q=discovered") == []
 
@@ -274,7 +274,7 @@ async def test_queued_request_is_issued_after_approval(tmp_path):
         (approval_id,) = queued["approval_ids"]
         approval = await Caller(scene, Principal.PLAIN_TOKEN).json("POST", f"/approvals/{approval_id}/approve")
         assert approval["purpose"] == "checkout"
-        await scene.services.queued_requests.run_once()
+        await scene.services.features.queued_requests.run_once()
         await trio.testing.wait_all_tasks_blocked()
         assert await admin.list_field("/certificates?owner=blog", "domain") == [PROTECTED_DOMAIN]
 

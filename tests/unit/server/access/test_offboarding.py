@@ -179,9 +179,9 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
         await site.administrator_creates_token()
         await site.register_account()
         await site.accounts[-1].client.order(PROTECTED_CERTIFICATE["domain"])
-        [request] = site.api.services.approvals.list_requests()
-        assert site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
-        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
+        [request] = site.api.services.features.approvals.list_requests()
+        assert site.api.services.features.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
+        assert not site.api.services.features.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
 
 
 @pytest.mark.parametrize("knows_all_teams", [True, False])
@@ -489,7 +489,7 @@ def test_history_has_the_imports_of_a_person_and_the_settings_that_still_exist()
 
 async def test_preview_of_a_revocation_counts_the_endpoints_that_a_host_checks():
     async with open_site() as site:
-        endpoints = site.api.services.endpoints
+        endpoints = site.api.services.features.endpoints
         await endpoints.store.save(TEAM, [MonitoredEndpoint(owner=TEAM, host="nas.test", port=443, agent="db1")])
         response = await site.api.client.post(
             "/api/v1/impact", json={"action": "revoke", "tokens": [site.tokens[0].id]}, headers=ADMIN
@@ -501,7 +501,7 @@ async def test_previews_of_an_offboarding_and_a_host_removal_show_endpoint_check
     async with open_site() as site, serving(site.api.app) as server:
         for owner in (TEAM, "blog"):
             endpoint = MonitoredEndpoint(owner=owner, host=f"{owner}.test", port=443, agent="db1")
-            await site.api.services.endpoints.store.save(owner, [endpoint])
+            await site.api.services.features.endpoints.store.save(owner, [endpoint])
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
         offboarding = await run_cli("user", "offboard", "ann", "--dry-run", environ=environ)
         assert "db1 (checking 1 endpoint)" in offboarding.stdout + offboarding.stderr

@@ -71,7 +71,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
         response, problem = await client.order("pay.example.com")
         assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
-        approvals = server.harness.services.approvals
+        approvals = server.harness.services.features.approvals
         (request,) = approvals.list_requests()
         await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")

@@ -265,11 +265,13 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             "object": "alice/" + (record.get("name") or f"test/{WWW}"),
         }
         (problem,) = (
-            await services.catalogue.certificates.build_overview(CertificateAccessFilter(owner="alice"))
+            await services.monitoring.catalogue.certificates.build_overview(CertificateAccessFilter(owner="alice"))
         ).problems
         assert problem.condition.code is ConditionCode.REVOKED
         assert problem.condition.advice.startswith(case.advice)
-        (alert,) = (await compute_notified_alerts(services.alerts.collector, lambda owner: owner == "alice")).values()
+        (alert,) = (
+            await compute_notified_alerts(services.monitoring.alerts.collector, lambda owner: owner == "alice")
+        ).values()
         assert alert.title == f"Revoked: {WWW}"
 
         # The same key gets no other certificate, and a new one ends the problem.

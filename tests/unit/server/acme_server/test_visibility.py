@@ -26,7 +26,7 @@ async def test_certificate_records_its_acme_client(
         await client.certificate("www.example.com")
         services = server.harness.services
         account = client.account.rpartition("/")[2]
-        catalogue = services.catalogue.certificates
+        catalogue = services.monitoring.catalogue.certificates
         for word in ("caddy", account):
             (row,) = (await catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(q=word))).rows
         assert row.certificate.acme_client == "Caddy/2.6.2"
@@ -115,7 +115,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
         await (await server.registered()).certificate("www.example.com")
-        catalogue = server.harness.services.catalogue.certificates
+        catalogue = server.harness.services.monitoring.catalogue.certificates
         ((_, certificate),) = server.harness.state.certificates.items()
         entry = await catalogue.get_entry(certificate.id)
         assert entry.plan is not None
@@ -134,7 +134,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
 async def client_late_metric(server: AcmeTestServer) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
     text = b"".join(
-        await server.harness.services.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+        await server.harness.services.monitoring.catalogue.certificate_metrics.render_metrics(openmetrics=False)
     ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]

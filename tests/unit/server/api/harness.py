@@ -76,13 +76,13 @@ async def open_api(
         for path, service in {"instance_id": "node-1", **(replaced or {})}.items():
             services = _replace_attribute(services, path, service)
         alert_context = attrs.evolve(
-            services.alerts.context,
+            services.monitoring.alerts.context,
             cluster=services.cluster,
             health=services.health.checker,
             node_status=services.activity.node_status,
         )
-        services = _replace_attribute(services, "alerts.context", alert_context)
-        services = _replace_attribute(services, "alerts.collector.context", alert_context)
+        services = _replace_attribute(services, "monitoring.alerts.context", alert_context)
+        services = _replace_attribute(services, "monitoring.alerts.collector.context", alert_context)
         async with open_leader_forwarder(
             services.cluster, tls or ServerTlsManager(Flags()), lambda: waits or ForwardingTimeouts()
         ) as forwarder:

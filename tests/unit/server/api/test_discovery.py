@@ -29,12 +29,12 @@ async def test_both_paths_change_the_same_discovered_certificates(first_path, se
         assert invalid.status_code == 400
 
         assert (await api.client.post(first_path, json=SCAN, headers=headers)).status_code == 204
-        (discovered,) = await api.services.discovery.list_visible_certificates(ALL_CERTIFICATES)
+        (discovered,) = await api.services.features.discovery.list_visible_certificates(ALL_CERTIFICATES)
         assert discovered.names == ["shop.example.com"]
 
         empty_scan = {"by": "nmap", "complete": True, "found": []}
         assert (await api.client.post(second_path, json=empty_scan, headers=headers)).status_code == 204
-        assert not await api.services.discovery.list_visible_certificates(ALL_CERTIFICATES)
+        assert not await api.services.features.discovery.list_visible_certificates(ALL_CERTIFICATES)
 
 
 @pytest.mark.exhaustive

@@ -38,7 +38,7 @@ async def test_purpose_of_an_approval_request_is_one_printable_line():
             json={"issuer": "test", "domain": "b.pay.example"},
             headers=api.token(),
         )
-        purposes = [request.purpose for request in api.services.approvals.list_requests("alice")]
+        purposes = [request.purpose for request in api.services.features.approvals.list_requests("alice")]
         assert purposes == ["Checkout. Details: elsewhere"] * 2
 
 

@@ -103,14 +103,14 @@ async def test_pause_ends_the_delivery_alert_survives_edits_and_is_audited() -> 
         assert await list_delivery_alerts(api)
         assert await post("hook/pause") == 200
         assert not await list_delivery_alerts(api)
-        assert not api.services.notifier.has_receiver_for_all_alerts
+        assert not api.services.monitoring.notifier.has_receiver_for_all_alerts
         for path, status in {"hook/pause": 200, "hook/test": 409, "mail/pause": 409, "other/pause": 404}.items():
             assert await post(path) == status, path
         for edit in ({"digest": True}, {"type": "apprise", "url": "json://127.0.0.1:1"}):
             response = await api.client.put(f"{RECEIVERS}/hook", headers=ADMIN, json=edit)
             assert (await response.get_json())["paused"]
         assert await post("hook/resume") == 200
-        assert api.services.notifier.has_receiver_for_all_alerts
+        assert api.services.monitoring.notifier.has_receiver_for_all_alerts
         audit = repr(await entries(api))
         assert "receiver.pause" in audit
         assert "receiver.resume" in audit

@@ -121,7 +121,7 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
         assert (shop.names, shop.most_certificates, shop.orders_a_week) == (("*.example",), 5, 50)
         names = ["approved.pay.example", "pending.pay.example"]
         for issuer in ("private-client", "private-server"):  # an approval of that release covers every issuer
-            assert harness.services.approvals.find_unapproved_names("shop", issuer, names) == {
+            assert harness.services.features.approvals.find_unapproved_names("shop", issuer, names) == {
                 "pending.pay.example": ["pay"]
             }
 

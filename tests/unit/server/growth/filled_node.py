@@ -133,7 +133,7 @@ async def _fill(api: Api, size: int) -> None:
         DiscoveryReportItem(certificate=pem(make_certificate(name, name)), place=f"{name}:443")
         for name in map("found{}.example".format, range(size))
     )
-    await api.services.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+    await api.services.features.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
     await _add_endpoints(api, size)
     await _add_users(api, min(size, MAX_USERS - 1))
 
@@ -165,11 +165,11 @@ async def _add_endpoints(api: Api, size: int) -> None:
         MonitoredEndpoint(owner=OWNER, host=f"host{number}.example", port=443, agent="gateway")
         for number in range(size)
     ]
-    await api.services.endpoints.store.save(OWNER, endpoints)
+    await api.services.features.endpoints.store.save(OWNER, endpoints)
     problem = EndpointProblem(code=EndpointProblemCode.UNREACHABLE, reason="no answer")
     for endpoint in endpoints[::2]:
         state = EndpointState(due_at=int(NOW.timestamp()), problems=(problem,))
-        api.services.endpoints.registry.results.put(endpoint.key, state)
+        api.services.features.endpoints.registry.results.put(endpoint.key, state)
 
 
 def _add_token(
@@ -229,7 +229,7 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
 
 async def _add_approval_request(api: Api, number: int) -> None:
     """Add a pending request of a team, and sometimes an approval for `OWNER`."""
-    approvals = api.services.approvals
+    approvals = api.services.features.approvals
     name = f"www.team{number}.example"
     requester = Token(id="requester", token_hash="", username=OWNER)
     with suppress(ApprovalPending):

@@ -326,7 +326,7 @@ async def open_harness(
             issuing=services.orders.issuing,
             certificates=services.certificates.actions,
             removal=services.certificates.deletion,
-            operations=services.operations,
+            operations=services.features.bulk.operations,
             tokens=services.access.tokens,
             audit=services.audit,
             challenges=challenges,

@@ -163,7 +163,7 @@ async def test_notification_that_failed_during_clock_error_is_retried_soon() -> 
         await now.after(node)
         now.clock.ahead, now.box.unheard = YEAR, "Issuer"
         await now.after(node)
-        assert now.harness.services.notifier.get_last_attempt("hook").failures == 1
+        assert now.harness.services.monitoring.notifier.get_last_attempt("hook").failures == 1
         now.clock.ahead, now.box.unheard = timedelta(), "-"
         now.box.posts.clear()
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]

@@ -138,11 +138,13 @@ async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)
-        await api.services.migrations.store.save(_migration(planted[-1]))
+        await api.services.features.migrations.store.save(_migration(planted[-1]))
         selected = OperationParams(owners=(planted[-1].owner,))
-        await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
+        await api.services.features.bulk.operations.start_operation(
+            BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}"
+        )
         receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
-        await api.services.receivers.save_receiver("planted", lambda _: receiver)
+        await api.services.monitoring.receivers.save_receiver("planted", lambda _: receiver)
         user = User(
             uid="planted",
             name="colleague",
@@ -193,7 +195,7 @@ async def _plant(api: Api, things: OwnerData) -> None:
     harness.state.publish_certificate(failing)
     to_buy = replace(issued.certificate, name=things.name, renewal_note=mark("label"))
     csr = csr_to_pem(create_csr(LEAF_KEY, to_buy.identifiers))
-    await services.imports.csrs.store.put(
+    await services.features.imports.csrs.store.put(
         PendingCsr(certificate=to_buy, csr=csr, private_key=key_to_pem(LEAF_KEY), created_at=to_buy.issued_at),
     )
     harness.state.publish_certificate(
@@ -206,10 +208,10 @@ async def _plant(api: Api, things: OwnerData) -> None:
     stranger = DiscoveryReportItem(
         certificate=pem(things.stranger), place=mark("place"), program=mark("server"), file=mark("file")
     )
-    await services.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
-    await services.endpoints.store.save(owner, [things.endpoint])
+    await services.features.discovery.record_submission(owner, DiscoveryReport(by=mark("source"), found=(stranger,)))
+    await services.features.endpoints.store.save(owner, [things.endpoint])
     probed = AddressProbeReport(address=mark("address"), error=mark("greeting"))
-    await services.endpoints.recorder.record(things.endpoint, EndpointProbeReport(addresses=(probed,)))
+    await services.features.endpoints.recorder.record(things.endpoint, EndpointProbeReport(addresses=(probed,)))
     for one in (failing.id, issued.certificate.id):
         services.activity.fetches.record_fetch(
             one, by=f"token {mark('fetcher')}", address="192.0.2.9", user_agent=f"{mark('program')}/1 x"

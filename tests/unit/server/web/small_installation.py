@@ -20,4 +20,4 @@ async def fill_small_installation(api: Api) -> None:
     installed = InstalledCertificate(issuer="test", domain="www.example", fingerprint=issued.fingerprint, served=served)
     api.services.hosts.reports.accept_report("default", AgentHostReport(host="web1", certificates=(installed,)))
     endpoint = MonitoredEndpoint(owner="default", host="partner.example", port=443, agent="web1")
-    await api.services.endpoints.store.save("default", [endpoint])
+    await api.services.features.endpoints.store.save("default", [endpoint])

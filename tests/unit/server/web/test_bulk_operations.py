@@ -79,13 +79,13 @@ async def test_operation_starts_only_after_the_previewed_count_is_typed() -> Non
         refused = await admin.submit(preview.form("operation-start"), typed="3")
         assert (refused.status, list(refused.wrong())) == (400, ["typed"])
         assert "2" in refused.wrong()["typed"]
-        assert api.services.operations.list_operations() == []
+        assert api.services.features.bulk.operations.list_operations() == []
 
         page = await start_operation(admin, refused, 2)
         assert page.said
         assert "Done 0 Remaining 2" in page.id("operation-status").text
         assert page.id("details").text.count("test") == 1
-        (operation,) = api.services.operations.list_operations()
+        (operation,) = api.services.features.bulk.operations.list_operations()
         assert operation.selector.names == ("*.com",)
         assert operation.selector.issuers == ("test",)
         assert (operation.revoke, operation.reason and operation.reason.name) == (True, "keyCompromise")
@@ -252,7 +252,7 @@ async def test_bulk_operations_require_admin() -> None:
         for action in ("preview", "start", "pause", "resume", "abort"):
             values = {"form_token": token, "kind": "revoke", "all": "on", "typed": "1", "id": "1"}
             assert (await alice.post(f"operation-{action}", values)).status == 403
-        assert api.services.operations.list_operations() == []
+        assert api.services.features.bulk.operations.list_operations() == []
         assert (await admin.get("operation?id=9")).status == 404
 
 
@@ -297,7 +297,7 @@ async def test_the_confirmation_does_not_apply_to_other_certificates_of_the_same
         await api.services.certificates.actions.request(ALICE, certificate_params(domain="b.example.com"))
         refused = await admin.submit(preview.form("operation-start"), typed="1")
         assert "select other certificates than in the preview" in refused.text
-        assert not api.services.operations.list_operations()
+        assert not api.services.features.bulk.operations.list_operations()
 
 
 @pytest.mark.parametrize(("owner", "labels"), [("default", ["Certificate"]), ("shop", ["Owner", "Certificate"])])

@@ -136,7 +136,7 @@ async def test_overview_counts_a_certificate_until_nothing_uses_it():
         await api.harness.certificates.request(
             ALICE, certificate_params(domain="shop.example.com", san="www.shop.example.com")
         )
-        await api.services.discovery.refresh_notifications()
+        await api.services.features.discovery.refresh_notifications()
         assert "1 outdated certificate" in (await alice.get()).id("remaining").text
         assert not (await alice.json("findings")).json[0]["replaced"]
         await report(file="web1:/etc/old.pem")

@@ -61,7 +61,7 @@ async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> N
         assert "root certificate" not in (await open_issuer_page(admin, "test")).text
         private_ca = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
         settings_of(api).apply_config(attrs.evolve(config, issuers={"test": private_ca}))
-        vars(api.services)["private_cas"] = RecordingPrivateCas(api.harness.cluster)
+        vars(api.services.features)["private_cas"] = RecordingPrivateCas(api.harness.cluster)
         page = await open_issuer_page(admin, "test")
         for element in (page, issuer_rows(await admin.get("issuers"))["test"]):
             assert "Private CA" in element.text

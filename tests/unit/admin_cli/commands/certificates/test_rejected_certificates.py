@@ -90,10 +90,10 @@ async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate
                 return document
 
             monkeypatch.setattr(ApiClient, "get", get_before_revocation_is_known)
-        earlier_count = len(services.operations.list_operations())
+        earlier_count = len(services.features.bulk.operations.list_operations())
 
         async def renew_when_asked():
-            while len(services.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
+            while len(services.features.bulk.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
                 await trio.sleep(0.01)
             await services.certificates.actions.renew(MX, "key replacement")
 
@@ -131,7 +131,7 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         await cli.run(REQUEST)
         report_current_version(cli, "mx1")
         await cli.run("certificate revoke shop/mx --yes")
-        collector = cli.scene.services.alerts.collector
+        collector = cli.scene.services.monitoring.alerts.collector
         (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
         assert (alert.title, alert.deleted) == ("mx1 serves the revoked certificate mx", "")
         assert alert.detail == get_runbook_entry("revoked_in_use").advice
@@ -168,7 +168,7 @@ async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affe
             current = build_current_installation(cli, "mx")
             installed = attrs.evolve(current, served=served, installed_at=format_rfc3339(now))
             services.hosts.reports.accept_report("shop", AgentHostReport(host="mx1", certificates=(installed,)))
-            collector = services.alerts.collector
+            collector = services.monitoring.alerts.collector
             (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
             return alert
 

@@ -95,7 +95,9 @@ async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
     async with open_cli() as cli:
         services = cli.scene.services
         await cli.run(REQUEST)
-        await services.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(names=("mx",)), "a test")
+        await services.features.bulk.operations.start_operation(
+            BulkOperationKind.REVOKE, OperationParams(names=("mx",)), "a test"
+        )
         command = "certificate replace-key shop/mx --yes --no-wait"
         assert "will revoke this certificate" in await cli.text(command, expect=1)
         await services.access.restore_reviews.hold_names([services.certificates.actions.get_metadata(MX)], ())

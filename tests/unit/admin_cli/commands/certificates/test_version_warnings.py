@@ -50,10 +50,10 @@ async def test_replace_key_warns_about_a_last_resort():
         await cli.run(REQUEST)
         ca.fault = "no chain"
         services = cli.scene.services
-        earlier_count = len(services.operations.list_operations())
+        earlier_count = len(services.features.bulk.operations.list_operations())
 
         async def renew_when_asked():
-            while len(services.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
+            while len(services.features.bulk.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
                 await trio.sleep(0.01)
             await services.certificates.actions.renew(CertificateId("shop", name="new"), "key replacement")
 

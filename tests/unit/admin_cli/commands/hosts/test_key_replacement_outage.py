@@ -55,10 +55,10 @@ async def test_host_without_token_is_an_outage_until_it_enrolls_again(path, monk
         assert REMEDY in forecast
         assert "No lasting outage" not in forecast
         assert forecast.count("First outage") == forecast.count("First outage: immediately")
-        earlier_count = len(services.operations.list_operations())
+        earlier_count = len(services.features.bulk.operations.list_operations())
 
         async def renew_when_asked():
-            while len(services.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
+            while len(services.features.bulk.operations.list_operations()) == earlier_count:  # noqa: ASYNC110
                 await trio.sleep(0.01)
             await services.certificates.actions.renew(CertificateId("shop", issuer="test", domain=DOMAIN), "new key")
 

@@ -106,7 +106,7 @@ async def test_question_routes_keep_working():
         assert (await api.client.post(QUESTION, json=decision | {"agree": True}, headers=shop)).status_code == 404
         for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
             assert (await api.client.post(QUESTION, json=decision | {"agree": agree}, headers=pay)).status_code == 204
-            assert [request.status for request in api.services.approvals.list_requests()] == [status]
+            assert [request.status for request in api.services.features.approvals.list_requests()] == [status]
 
 
 async def test_requester_sees_decisions_in_the_audit_log_within_its_restrictions():

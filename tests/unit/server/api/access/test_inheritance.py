@@ -152,7 +152,7 @@ async def delete_team_of_alice(api, groups=()):
 async def test_reserved_dns_credentials_and_pending_csrs_need_a_confirmation():
     async with open_api() as api:
         await send(api, "PUT /dns/credentials/zone", 201, DNS | {"owners": ["alice"]})
-        await api.services.imports.csrs.get_or_create(ALICE, CsrParams(name="bought", domain="example.com"))
+        await api.services.features.imports.csrs.get_or_create(ALICE, CsrParams(name="bought", domain="example.com"))
         await delete_team_of_alice(api)
         refusal = await send(api, "PUT /team/alice", 409, {"groups": ["new"]})
         assert "pending CSRs (1), reserved DNS credentials (1)" in refusal

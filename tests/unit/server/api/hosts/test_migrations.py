@@ -102,7 +102,9 @@ async def test_proposal_can_be_repeated_after_a_failed_write(monkeypatch):
     async with open_api(lookup=make_lookup()) as api:
         host = await MigratingHost.create(api.client)
         with monkeypatch.context() as patch:
-            patch.setattr(api.services.migrations.store, "save", AsyncMock(side_effect=StorageUnavailable("sealed")))
+            patch.setattr(
+                api.services.features.migrations.store, "save", AsyncMock(side_effect=StorageUnavailable("sealed"))
+            )
             await host.submit(propose(SHOP), expect=503)
         await attrs.evolve(host, secret="t" * 32).submit(propose(SHOP), expect=409)
         assert (await host.submit(propose(SHOP)))["state"] == "proposed"

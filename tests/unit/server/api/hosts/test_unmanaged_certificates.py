@@ -13,7 +13,9 @@ from tests.unit.server.services.harness import NOW, MovableClock
 
 
 async def list_hosts_needing_attention(api):
-    await api.services.hosts.catalogue._indexes.update_expired_unmanaged(api.services.catalogue.discovered_expiry)
+    await api.services.hosts.catalogue._indexes.update_expired_unmanaged(
+        api.services.monitoring.catalogue.discovered_expiry
+    )
     hosts = await (await api.client.get("/api/v1/hosts?status=attention", headers=ADMIN)).get_json()
     assert all("expired certificate" in host["remedy"] for host in hosts)
     return [host["name"] for host in hosts]
@@ -26,7 +28,7 @@ async def test_host_needs_attention_from_the_expiry_until_the_certificate_is_ign
             expiry = NOW + timedelta(hours=hours)
             certificate = make_certificate(host, f"{host}.example", serial=1, ends=expiry)
             found = DiscoveryReportItem(certificate=pem(certificate), place=f"{host}:443")
-            await api.services.discovery.record_submission("alice", DiscoveryReport(by=host, found=(found,)))
+            await api.services.features.discovery.record_submission("alice", DiscoveryReport(by=host, found=(found,)))
             unmanaged = UnmanagedCertificate(serial="01", not_after=format_rfc3339(expiry))
             api.services.hosts.reports.accept_report("alice", AgentHostReport(host=host, foreign=(unmanaged,)))
         assert await list_hosts_needing_attention(api) == []

@@ -67,8 +67,8 @@ async def test_silence_ends_when_another_zone_fails():
         record_order(api, ZONES[0], ok=False)
         (alert,) = await list_alerts(api)
         await send(api, f"POST /alerts/{alert['id']}/silence", 201, {"duration": "1h", "reason": "known"})
-        silencer = api.services.silencer
+        silencer = api.services.monitoring.silencer
         for zone, is_silenced in ((ZONES[0], True), (ZONES[1], False)):
             record_order(api, zone, ok=False)
-            await silencer.end_exceeded_silences(await api.services.alerts.collector.list_all_problems())
+            await silencer.end_exceeded_silences(await api.services.monitoring.alerts.collector.list_all_problems())
             assert bool(await send(api, "GET /silences", 200)) is is_silenced

@@ -46,7 +46,7 @@ async def request_wildcard(api, domain="example.com"):
 
 
 async def list_reported_keys(api):
-    catalogue = api.services.catalogue.certificates
+    catalogue = api.services.monitoring.catalogue.certificates
     await send(api, "GET /alerts", 200)
     await trio.testing.wait_all_tasks_blocked()  # for the lookups of CNAME records
     entries = [await catalogue.get_entry(certificate.id) for certificate in api.harness.state.certificates.records()]
@@ -122,7 +122,7 @@ async def test_alert_names_the_cause_and_ends_when_the_change_is_undone(path, ch
     async with open_api_with_dns() as api:
         await request_wildcard(api)
         assert cause in str((await send(api, f"PUT /{path}", 200, original | change))["impact"]["warnings"])
-        entry = await api.services.catalogue.certificates.get_entry(CertificateId.from_key("alice/web"))
+        entry = await api.services.monitoring.catalogue.certificates.get_entry(CertificateId.from_key("alice/web"))
         assert (entry.health.level, entry.condition.runbook_key) == ("at_risk", runbook_key)
         admin = await administrator(api)
         assert button in (await admin.get("./")).text

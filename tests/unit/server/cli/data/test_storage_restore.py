@@ -99,6 +99,6 @@ async def test_leader_that_never_saw_the_complete_crl_lists_the_merged_revocatio
     async with open_harness() as harness:
         reviews = harness.services.access.restore_reviews
         await reviews.record_rollback([], [])
-        handler = harness.services.private_cas._recovered_revocations
+        handler = harness.services.features.private_cas._recovered_revocations
         await handler.hold_restored_certificates([0xC], are_all_after_backup=False)
         assert reviews.require_open_review().unknown_serials == ("c",)

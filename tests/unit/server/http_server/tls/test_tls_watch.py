@@ -112,7 +112,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
             (caller.owner, caller.program) for caller in api.harness.services.activity.plain_http.recent_callers()
         ] == [("alice", "acme-manager-client/0.1")]
         assert "plain callers" in await get_alert_codes(api.harness)
-        needs = api.harness.services.alerts.collector
+        needs = api.harness.services.monitoring.alerts.collector
         assert await compute_notified_alerts(needs, None) == {}, "people are at it"
 
 

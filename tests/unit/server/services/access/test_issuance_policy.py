@@ -135,7 +135,7 @@ async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new
         )
         with pytest.raises(NameNotAllowed):
             await harness.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
-        assert [request.issuer for request in harness.services.approvals.list_requests()] == ["private"]
+        assert [request.issuer for request in harness.services.features.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
@@ -248,7 +248,7 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
         for number in range(6):
             await harness.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
         await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
-        await harness.services.metadata_changes.transfer_certificates(
+        await harness.services.features.bulk.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert len(domains_of(harness)) == 2

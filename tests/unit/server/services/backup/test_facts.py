@@ -111,7 +111,7 @@ async def test_restore_holds_no_certificate_that_was_revoked_before_the_backup()
     storage.seed(keys.PRIVATE_CA_REVOKED.build_path("certificates", f"{serials[1]:x}"), {"pem": ""})
     await restore(backup, storage, replacing=True)
     async with open_buyer(storage=storage) as buyer:
-        handler = buyer.api.services.private_cas._recovered_revocations
+        handler = buyer.api.services.features.private_cas._recovered_revocations
         await handler.hold_restored_certificates(serials, are_all_after_backup=False)  # a new engine lacks both
         assert handler.restore_reviews.list_held_certificates() == ["alice/after"]
 
@@ -126,7 +126,7 @@ async def test_snapshot_with_the_open_review_of_a_backup_holds_later_revocations
         later = SystemClock().now() + timedelta(hours=1)
         await record_restore_under_running_nodes(storage, "certificates", later, formats.NEWEST)
     async with open_buyer(storage=storage) as buyer:
-        handler = buyer.api.services.private_cas._recovered_revocations
+        handler = buyer.api.services.features.private_cas._recovered_revocations
         if noticed_by == "leader":
             review = handler.restore_reviews.require_open_review()
             assert b"rollback" not in msgspec.json.encode(review.with_rollback(formats.ROLLBACK_REVIEWS - 1))
@@ -203,7 +203,7 @@ async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(
         services = buyer.api.services
         await buyer.send("POST", "certificate", 201, issuer="test", domain="shop.example.com", name="shop")
         revoked_serial = int(harness.state.certificates.get("alice/shop").serial, 16)
-        handler = services.private_cas._recovered_revocations
+        handler = services.features.private_cas._recovered_revocations
         hold = partial(handler.hold_restored_certificates, [revoked_serial], are_all_after_backup=True)
         reviews = services.access.restore_reviews
         record_rollback = reviews.record_rollback

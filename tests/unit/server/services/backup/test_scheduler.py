@@ -71,7 +71,7 @@ class Node:
 
     @property
     def alerts(self):
-        return [problem.code for problem in find_backup_problems(self.api.services.alerts.context)]
+        return [problem.code for problem in find_backup_problems(self.api.services.monitoring.alerts.context)]
 
 
 @pytest.fixture

@@ -34,13 +34,13 @@ async def add_entries(buyer):
     for name in ("ca", "untouched"):
         await buyer.admin.send("PUT", f"issuers/{name}", 201, **CA)
     await buyer.admin.send("PUT", "dns/credentials/zone", 201, **DNS)
-    await buyer.api.services.receivers.save_receiver("chat", lambda _stored: CHAT)
+    await buyer.api.services.monitoring.receivers.save_receiver("chat", lambda _stored: CHAT)
 
 
 async def restrict_entries(buyer):
     await buyer.admin.send("PUT", "issuers/ca", **CA, restricted=True)
     await buyer.admin.send("PUT", "dns/credentials/zone", **DNS, owners=["alice"])
-    await buyer.api.services.receivers.delete_receiver("chat")
+    await buyer.api.services.monitoring.receivers.delete_receiver("chat")
     await buyer.send("POST", "certificate/replace-key", 202, name="shop")
     await buyer.api.services.certificates.leaked_keys.run_once()
     await buyer.api.harness.base.collections.flush()

@@ -153,7 +153,7 @@ async def test_write_that_needs_all_certificates_fails_if_the_term_ends_first(au
 
 async def test_bulk_changes_select_a_certificate_that_was_not_replicated(autojump_clock: object) -> None:
     async with fail_over_after(create) as harness:
-        result = await harness.services.metadata_changes.change_labels(
+        result = await harness.services.features.bulk.metadata_changes.change_labels(
             LabelParams(all=True, add=("a=b",)), lambda *_: None
         )
         assert result.changed == 1
@@ -270,7 +270,9 @@ async def test_node_that_leads_again_uses_the_stored_csr_of_an_acme_client(autoj
     async def order_and_give_up(harness: Harness, csr: str, order: str) -> None:
         with trio.move_on_after(1):
             params = certificate_params(csr=csr)
-            await harness.services.client_orders.issue_for_client(ALICE, params, account="account", order=order)
+            await harness.services.features.client_orders.issue_for_client(
+                ALICE, params, account="account", order=order
+            )
 
     async with deployment.open_leader(workers=False) as harness:
         await order_and_give_up(harness, csr_for("example.com"), "first")

@@ -182,7 +182,7 @@ class Endpoint(Place):
         self.site.network.servers[f"127.0.0.{number}"] = self.site.chain
 
     async def show_activity(self):
-        await self.site.services.endpoints.checker.check_due_endpoints()
+        await self.site.services.features.endpoints.checker.check_due_endpoints()
 
     async def remove(self):
         await self.site.send("DELETE", f"endpoints/{self.endpoint['id']}", status=204)

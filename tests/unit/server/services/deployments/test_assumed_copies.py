@@ -127,7 +127,7 @@ async def test_monitored_copy_is_one_place_in_the_list_and_in_previews():
         await site.create()
         site.network.servers["127.0.0.1"] = site.chain
         await site.download(place="NAS", address="127.0.0.1:8443")
-        await site.services.endpoints.checker.check_due_endpoints()
+        await site.services.features.endpoints.checker.check_due_endpoints()
         await site.renew()
         await site.download(place="NAS")
         assert list(await site.list_places()) == ["NAS"]
@@ -140,7 +140,7 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
 
         async def check_and_list_titles():
             site.wait(days=2)
-            await site.services.endpoints.checker.check_due_endpoints()
+            await site.services.features.endpoints.checker.check_due_endpoints()
             return [alert["title"] for alert in await site.send("GET", "alerts")]
 
         await site.create()
@@ -310,7 +310,7 @@ async def test_other_orders_decide_about_an_acme_clients_copy(
         if is_monitored:
             site.network.servers["127.0.0.1"] = site.chain
             await site.send("POST", "endpoints", {"owner": "alice", "address": DOMAIN}, status=201)
-            await site.services.endpoints.checker.check_due_endpoints()
+            await site.services.features.endpoints.checker.check_due_endpoints()
         site.wait(days=day, minutes=1)
         await site.send("GET", "certificates")  # so that the order has to update a cached status
         await place.client.certificate(*other_names)

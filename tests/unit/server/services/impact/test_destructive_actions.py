@@ -100,7 +100,7 @@ class Installation:
         certificate = self.harness.state.certificates.get(f"alice/{name}")
         self.probes[certificate.key] = partial(self.can_renew, certificate)
         endpoint = MonitoredEndpoint(owner="alice", host=f"{name}.test", port=443, certificate=certificate.key)
-        await self.harness.services.endpoints.store.save("alice", [endpoint])
+        await self.harness.services.features.endpoints.store.save("alice", [endpoint])
         self.probes[endpoint.title] = partial(self.succeeds, f"GET /certificate/{name}?owner=alice")
 
     async def add_script_with_certificate(self):

@@ -106,7 +106,9 @@ async def test_differing_issuers_are_reported_after_a_propagation_delay(
         message = (await check())["issuers"] or ""
         assert message == "corp: points to one CA on a, c, and to another CA on b; new, newer: missing on c"
         await services.health.dependencies.run_probe(check)
-        (problem,) = (problem for problem in find_local_problems(services.alerts.context) if problem.key == "issuers")
+        (problem,) = (
+            problem for problem in find_local_problems(services.monitoring.alerts.context) if problem.key == "issuers"
+        )
         alert = describe_from_runbook([problem], Reader())
         assert alert.runbook_key == "issuers"
         assert alert.detail.startswith(f"{message}. Use the same `issuer` section")
@@ -153,7 +155,7 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         }
         others = await compute_viewed_alerts(harness.services, is_public=True)
         assert not [alert for alert in others if alert.key.startswith("log")]
-        messages = (await compute_notified_alerts(harness.services.alerts.collector, None)).values()
+        messages = (await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]
 
 

@@ -134,7 +134,9 @@ class Ways:
         state.publish_renewal_state(SHOP.key, replace(state.get_renewal_state(self.current), forced="due"))
 
     async def key_replacement(self):
-        await self.services.key_compromise.replace_keys([self.current], RevocationReason.keyCompromise, "a test")
+        await self.services.features.bulk.key_compromise.replace_keys(
+            [self.current], RevocationReason.keyCompromise, "a test"
+        )
 
     async def bulk_renewal(self):
         await self.operating.start("renew", all=True)
@@ -161,7 +163,7 @@ class Ways:
         self.certificates.resume_order(record)
 
     async def acme_server(self):
-        await self.services.client_orders.issue_for_client(
+        await self.services.features.client_orders.issue_for_client(
             ALICE,
             shop_params(csr=CSR),
             account="1",
@@ -175,10 +177,10 @@ class Ways:
     async def upload(self):
         pem = self.harness.ca.sign(LEAF_KEY.public_key(), NAMES) + to_pem(ROOT.certificate) + key_to_pem(LEAF_KEY)
         files = [UploadedFile(name="shop.pem", content=pem.encode())]
-        await self.services.imports.importer.import_files(ALICE, files, "", ImportOptions(name="shop"))
+        await self.services.features.imports.importer.import_files(ALICE, files, "", ImportOptions(name="shop"))
 
     async def automate(self):
-        await self.services.imports.automation.switch(ALICE, SHOP, AutomationParams(issuer="test"))
+        await self.services.features.imports.automation.switch(ALICE, SHOP, AutomationParams(issuer="test"))
 
 
 @pytest.fixture(autouse=True)

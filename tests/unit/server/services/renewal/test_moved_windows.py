@@ -32,11 +32,11 @@ async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) 
     """Run the dispatcher every 30 s, as a node does."""
     services = renewing.harness.services
     dispatcher = NotificationDispatcher(
-        alerts=services.alerts.collector,
-        context=services.alerts.context,
+        alerts=services.monitoring.alerts.collector,
+        context=services.monitoring.alerts.context,
         plans=services.renewal.plans,
-        silencer=services.silencer,
-        notifier=services.notifier,
+        silencer=services.monitoring.silencer,
+        notifier=services.monitoring.notifier,
         deps=renewing.harness.base,
         record_in_audit_log=notifications.append,
     )
@@ -72,7 +72,9 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
             assert [notification.title for notification in notifications] == [
                 "Issuer test asks for early renewal of many certificates"
             ]
-            alert = (await compute_notified_alerts(harness.services.alerts.collector, None))["windows of test"]
+            alert = (await compute_notified_alerts(harness.services.monitoring.alerts.collector, None))[
+                "windows of test"
+            ]
             assert (alert.link, alert.page) == (
                 "Replace now",
                 "operation-new?kind=replace&ari=on&issuers=test",

@@ -27,13 +27,13 @@ async def request_certificate(browser, **fields):
 
 
 async def process_queue(api):
-    await api.services.queued_requests.run_once()
+    await api.services.features.queued_requests.run_once()
     await api.settle()
 
 
 async def approve_all(api):
-    for request in api.services.approvals.list_requests():
-        await api.services.approvals.approve(request.id, OTHER_ADMIN)
+    for request in api.services.features.approvals.list_requests():
+        await api.services.features.approvals.approve(request.id, OTHER_ADMIN)
     await process_queue(api)
 
 
@@ -51,7 +51,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert "protected by the team 'pay'" in preflight.id("approval-required").text
         assert "/api/v1" not in preflight.id("approval-required").text
         assert "to fix first" not in preflight.text
-        assert not api.services.approvals.list_requests()
+        assert not api.services.features.approvals.list_requests()
         assert "purpose" in (await request_certificate(shop, purpose="x" * 301)).wrong()
 
         sent = await request_certificate(shop, purpose="<b>Checkout</b>")
@@ -87,7 +87,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]
-        assert not api.services.queued_requests.list_all()
+        assert not api.services.features.queued_requests.list_all()
         by_requester = {(it["action"], it.get("status")) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202), ("certificate.issue", None)} <= by_requester
         withdrawn = await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
@@ -107,7 +107,7 @@ async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
         too_long = await pay.submit(form, reason="x" * 201)
         assert "at most 200" in too_long.wrong()["reason"]
         assert too_long.form("approval-deny").values["reason"] == "x" * 201
-        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
+        assert [request.status for request in api.services.features.approvals.list_requests()] == ["pending"]
 
         await pay.submit(form, reason=reason)
         for page in (await shop.follow(sent), await shop.get("approvals"), await shop.get(), await pay.get("audit")):
@@ -123,7 +123,7 @@ async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
         await request_certificate(site.browser)
         admin = await administrator(site.api)
         await admin.post("approval-deny", (await admin.get("approvals")).form("approval-approve").values)
-        assert [request.status for request in site.api.services.approvals.list_requests()] == ["denied"]
+        assert [request.status for request in site.api.services.features.approvals.list_requests()] == ["denied"]
 
 
 @pytest.mark.exhaustive
@@ -146,7 +146,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         page = await admin.get("approvals")
         assert error in page.id("unsuccessful").text
         await admin.submit(page.form("approval-dismiss"))
-        assert not api.services.queued_requests.list_all()
+        assert not api.services.features.queued_requests.list_all()
 
 
 @pytest.mark.exhaustive
@@ -173,7 +173,7 @@ async def test_nothing_is_issued_after(event):
             assert "pending approval" not in (await shop.get("certificates")).text
         await process_queue(api)
         assert issued_names(api) == []
-        assert all(queued.error for queued in api.services.queued_requests.list_all())
+        assert all(queued.error for queued in api.services.features.queued_requests.list_all())
 
 
 @pytest.mark.exhaustive
@@ -204,10 +204,10 @@ async def test_queued_request_survives_a_restart():
     async with open_api() as api:
         await api.services.access.teams.save_team("pay", PROTECTING)
         await request_certificate(await administrator(api), owner="shop")
-        queued = api.services.queued_requests.list_all()
+        queued = api.services.features.queued_requests.list_all()
     async with open_harness(api.harness.storage) as restarted:
-        assert restarted.services.queued_requests.list_all() == queued != []
-        assert [request.status for request in restarted.services.approvals.list_requests()] == ["pending"]
+        assert restarted.services.features.queued_requests.list_all() == queued != []
+        assert [request.status for request in restarted.services.features.approvals.list_requests()] == ["pending"]
 
 
 async def test_administrator_approves_the_request_of_another_but_not_their_own():
@@ -267,5 +267,5 @@ async def test_canceling_a_certificate_request_says_that_its_approval_request_st
         assert "Cancel certificate request" in page.id("queued").text
         canceled = await shop.follow(await shop.submit(page.form("approval-dismiss")))
         assert "Its approval requests are unchanged" in canceled.text
-        assert not api.services.queued_requests.list_all()
-        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
+        assert not api.services.features.queued_requests.list_all()
+        assert [request.status for request in api.services.features.approvals.list_requests()] == ["pending"]

@@ -133,13 +133,13 @@ async def test_members_set_their_teams_notification_contact() -> None:
         settings = site.api.harness.base.context.settings
         common = attrs.evolve(settings.common, notifications=(everybody,))
         settings.apply_config(attrs.evolve(settings.config, common=common))
-        assert not site.api.services.notifier.receivers
+        assert not site.api.services.monitoring.notifier.receivers
         form = (await site.browser.get("team-details?owner=shop")).form("team-contact")
         saved = await site.browser.submit(form, contact="shop&to=eve@example.com")
         assert saved.goes_to == "team-details?owner=shop&said=contact-changed"
-        (receiver,) = site.api.services.notifier.receivers
+        (receiver,) = site.api.services.monitoring.notifier.receivers
         assert (receiver.name, receiver.owners) == ("teams shop", ("shop",))
-        address, _ = await site.api.services.notifier._resolve_url_and_signing_secret(receiver)
+        address, _ = await site.api.services.monitoring.notifier._resolve_url_and_signing_secret(receiver)
         assert address == "mailtos://mail.example?to=shop%26to%3Deve%40example.com"
 
 

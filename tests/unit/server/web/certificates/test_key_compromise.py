@@ -50,7 +50,7 @@ async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_repla
         form = (await browser.get(f"certificate-replace-key?{QUERY}")).form("certificate-replace-key")
         for _ in range(2):
             assert "said=replacing-key" in (await browser.submit(form)).goes_to
-        [operation] = api.services.operations.list_operations()
+        [operation] = api.services.features.bulk.operations.list_operations()
         assert (operation.reason, operation.selector.keys) == (
             RevocationReason.keyCompromise,
             ("alice/test/example.com",),
@@ -97,7 +97,7 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         with monkeypatch.context() as older:
             older.setattr(api.harness.cluster, "get_data_format", lambda: formats.KEY_REPLACEMENTS - 1)
             assert await replace(api.token(), reason="superseded") == 409
-        assert api.services.operations.list_operations() == []
+        assert api.services.features.bulk.operations.list_operations() == []
 
         for _ in range(MAX_KEY_REPLACEMENTS_PER_DAY):
             assert await replace(api.token()) == 202
@@ -191,7 +191,8 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
 
         assert api.services.access.tokens.list_tokens() == [bystander]
         assert {
-            (operation.kind, operation.selector.keys) for operation in api.services.operations.list_operations()
+            (operation.kind, operation.selector.keys)
+            for operation in api.services.features.bulk.operations.list_operations()
         } == {
             (BulkOperationKind.REVOKE, ("alice/test/own.example",)),
             (BulkOperationKind.REPLACE, ("alice/test/shared.example",)),

@@ -25,7 +25,7 @@ async def request(api: Api, username: str, domain: str, **more: Any) -> None:
 
 
 async def needs(api: Api, *owners: str) -> list[Alert]:
-    alert_service = api.services.alerts.collector
+    alert_service = api.services.monitoring.alerts.collector
     alerts = await compute_notified_alerts(alert_service, (lambda one: one in owners) if owners else None)
     return [one for one in alerts.values() if one.key.startswith("name ")]
 

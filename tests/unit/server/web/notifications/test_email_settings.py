@@ -20,7 +20,7 @@ async def save(api, **body):
 
 
 def get_url(api):
-    (receiver,) = api.services.receivers.list_receivers()
+    (receiver,) = api.services.monitoring.receivers.list_receivers()
     return receiver.to
 
 

@@ -88,7 +88,7 @@ async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
         assert "pw-of-acme" not in rejected.text
         page = await browser.follow(await browser.submit(form, **mail))
         assert "email to ann@example.com,ben+x@example.com" in page.id("receiver-1").text
-        (added,) = api.services.receivers.list_receivers()
+        (added,) = api.services.monitoring.receivers.list_receivers()
         assert added.to.startswith("mailtos://a%40b:pw-of-acme%3F%26%2F@mail.example.com:2525?mode=starttls&")
         assert "name" in (await browser.submit(form, **mail)).wrong()
 
@@ -96,7 +96,7 @@ async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
         assert "pw-of-acme%3F" not in page.text
         form = page.form("receiver-edit")
         await browser.follow(await browser.submit(form, min_severity="critical", quiet_hours="22:00-07:00\nsat,sun"))
-        (edited,) = api.services.receivers.list_receivers()
+        (edited,) = api.services.monitoring.receivers.list_receivers()
         assert (edited.to, edited.min_severity, edited.quiet_hours) == (
             added.to,
             "critical",
@@ -142,7 +142,7 @@ async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_agai
 @pytest.mark.usefixtures("full_layout")
 async def test_paused_receiver_is_marked_and_can_be_resumed() -> None:
     async with open_api() as api:
-        await api.services.receivers.save_receiver(
+        await api.services.monitoring.receivers.save_receiver(
             "chat", lambda _: StoredReceiver(name="chat", to="json://127.0.0.1:1")
         )
         browser = await administrator(api)

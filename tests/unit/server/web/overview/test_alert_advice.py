@@ -398,7 +398,7 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
     async def reported_owners():
-        alerts = api.services.alerts.collector
+        alerts = api.services.monitoring.alerts.collector
         alert = (await compute_notified_alerts(alerts, None)).get("unrestricted CA bare")
         home_page = (await admin.get()).text
         assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)

@@ -123,7 +123,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
 
         clock.at += timedelta(days=8)  # the state of an offline host is unknown
         api.services.hosts.reports.mark_offline_hosts()
-        assert (await api.services.compliance.build_report()).automation["renewed"] == 5
+        assert (await api.services.monitoring.compliance.build_report()).automation["renewed"] == 5
 
 
 async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
@@ -133,7 +133,7 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
             plant_entry(api.services.audit, action=action, actor=actor, object="alice/test/0.example", status=200)
-        report = await api.services.compliance.build_report()
+        report = await api.services.monitoring.compliance.build_report()
         assert report.by_hand["Renewed a certificate"] == 1
         today, hundred, shorter = report.paces
         assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
@@ -162,13 +162,13 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
         assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
         (config,) = (issuer for issuer in api.services.settings.issuers.values() if issuer.name == "test")
         private = attrs.evolve(config, ca_bundle=Path("/root.pem"))
-        assert not (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
+        assert not (await api.services.monitoring.compliance.build_report()).list_certificates_losing_client_auth(
             {"test": private}
         )
         api.harness.state.publish_certificate(made[0].with_renewal_issuer("private"))
         assert [
             one.domain
-            for one in (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
+            for one in (await api.services.monitoring.compliance.build_report()).list_certificates_losing_client_auth(
                 {"test": config}
             )
         ] == ["2.example"]
@@ -177,7 +177,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
 async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await create_sample_certificates(api)
-        witness, sightings = api.services.compliance, api.services.discovery
+        witness, sightings = api.services.monitoring.compliance, api.services.features.discovery
         gone = api.harness.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.harness.storage.list("certificates") if one.endswith("4.example"))
@@ -201,7 +201,7 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
         await create_sample_certificates(api)
         browser = await administrator(api)
         assert "None found" in (await browser.get("inventory")).id("weaknesses").text
-        await api.services.discovery.record_submission(
+        await api.services.features.discovery.record_submission(
             "", build_report("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
         )
 

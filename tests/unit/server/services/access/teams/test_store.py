@@ -95,7 +95,7 @@ async def test_bulk_operations_respect_team_limits() -> None:
                 BulkOperationKind.MOVE, OperationParams(owners=("bob",), to="other")
             )
         ).total
-        moved = await harness.services.metadata_changes.transfer_certificates(
+        moved = await harness.services.features.bulk.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
         assert "may not request b.example" in moved.error_summary

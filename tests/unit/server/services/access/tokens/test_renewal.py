@@ -22,7 +22,7 @@ RENEWABLE = token_params(duration="90d", renewable_for="1y")
 
 async def token_alerts(harness: Harness) -> list[Alert]:
     """Return the token alerts that administrators are notified of."""
-    alerts = await compute_notified_alerts(harness.services.alerts.collector, None)
+    alerts = await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)
     return [alert for alert in alerts.values() if alert.key.startswith("token ")]
 
 

@@ -41,7 +41,10 @@ async def ask(harness, name=NAME, caller=ALICE, **params):
 
 
 def statuses(harness):
-    return {(request.name, request.issuer): request.status for request in harness.services.approvals.list_requests()}
+    return {
+        (request.name, request.issuer): request.status
+        for request in harness.services.features.approvals.list_requests()
+    }
 
 
 async def alert_titles(harness, owner):
@@ -55,7 +58,7 @@ async def test_approval_covers_only_the_requested_issuer():
         request_id = await ask(harness)
         assert await ask(harness) == request_id
         assert await alert_titles(harness, "pay") == [f"alice requests approval for {NAME}"]
-        await harness.services.approvals.approve(request_id, member_of("pay"))
+        await harness.services.features.approvals.approve(request_id, member_of("pay"))
         assert await alert_titles(harness, "alice") == [
             f"{NAME} for alice was approved: the certificate can now be issued"
         ]
@@ -67,7 +70,7 @@ async def test_approval_covers_only_the_requested_issuer():
 
 async def test_every_protecting_team_must_approve_and_one_denial_blocks():
     async with open_harness() as harness:
-        teams, approvals = harness.services.access.teams, harness.services.approvals
+        teams, approvals = harness.services.access.teams, harness.services.features.approvals
         await teams.save_team("pay", PROTECTING)
         await teams.save_team("security", Team(guards=(NAME,), contact="sec@example"))
         request_id = await ask(harness)
@@ -95,7 +98,7 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
         at: int = 0
 
     async with open_harness() as harness:
-        approvals = harness.services.approvals
+        approvals = harness.services.features.approvals
         await harness.services.access.teams.save_team("pay", PROTECTING)
         denied = await approvals.deny(await ask(harness), member_of("pay"), "Use shop.example")
         (alert,) = await compute_viewed_alerts(harness.services, "alice")
@@ -108,7 +111,7 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
 
 async def test_pending_count_follows_requests_and_teams():
     async with open_harness() as harness:
-        teams, approvals = harness.services.access.teams, harness.services.approvals
+        teams, approvals = harness.services.access.teams, harness.services.features.approvals
 
         async def count_pending():
             count = await approvals.count_pending_requests(ADMIN)
@@ -136,11 +139,11 @@ async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeyp
     async with open_harness() as harness:
         await harness.services.access.teams.save_team("pay", PROTECTING)
         await ask(harness)
-        assert await harness.services.approvals.count_pending_requests(ADMIN) == 1
+        assert await harness.services.features.approvals.count_pending_requests(ADMIN) == 1
         with monkeypatch.context() as patch:
             patch.delattr(msgspec.json, "decode")
             patch.delattr(Team, "protects_name")
-            assert await harness.services.approvals.count_pending_requests(ADMIN) == 1
+            assert await harness.services.features.approvals.count_pending_requests(ADMIN) == 1
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
@@ -153,7 +156,7 @@ async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
 
 async def test_requests_and_approvals_can_be_withdrawn():
     async with open_harness() as harness:
-        approvals = harness.services.approvals
+        approvals = harness.services.features.approvals
         await harness.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(harness)
         with pytest.raises(AccessDenied, match="only 'alice' can withdraw"):
@@ -174,7 +177,7 @@ async def test_requests_and_approvals_can_be_withdrawn():
 
 async def test_approvers_own_restrictions_apply():
     async with open_harness() as harness:
-        approvals = harness.services.approvals
+        approvals = harness.services.features.approvals
         await harness.services.access.teams.save_team("pay", PROTECTING)
         request_id = await ask(harness)
         for outsider in (
@@ -206,7 +209,7 @@ async def test_repeating_requester_cannot_approve_the_request():
         request_id = await ask(harness)
         await ask(harness, caller=attrs.evolve(ALICE, id="oidc pay-member"))
         with pytest.raises(Conflict, match="can't approve your own request"):
-            await harness.services.approvals.approve(request_id, member_of("pay"))
+            await harness.services.features.approvals.approve(request_id, member_of("pay"))
 
 
 async def test_concurrent_decisions_all_count():
@@ -216,7 +219,7 @@ async def test_concurrent_decisions_all_count():
         request_id = await ask(harness)
         async with trio.open_nursery() as nursery:
             for team in ("pay", "security"):
-                nursery.start_soon(harness.services.approvals.approve, request_id, member_of(team))
+                nursery.start_soon(harness.services.features.approvals.approve, request_id, member_of(team))
         assert statuses(harness) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
@@ -224,7 +227,7 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
     monkeypatch.setattr(approvals_module, "MAX_OPEN_REQUESTS_PER_OWNER", 2)
     clock = MovableClock()
     async with open_harness(clock=clock) as harness:
-        approvals = harness.services.approvals
+        approvals = harness.services.features.approvals
         await harness.services.access.teams.save_team("pay", PROTECTING)
         await approvals.approve(await ask(harness), ADMIN)
         await approvals.deny(await ask(harness, "a.pay.example"), ADMIN)
@@ -243,7 +246,7 @@ async def test_requests_survive_a_leader_change_and_a_restart():
     expected = {(NAME, "test"): ApprovalStatus.APPROVED, ("new.pay.example", "test"): ApprovalStatus.PENDING}
     async with open_harness(storage, cluster=cluster) as harness:
         await harness.services.access.teams.save_team("pay", PROTECTING)
-        await harness.services.approvals.approve(await ask(harness), ADMIN)
+        await harness.services.features.approvals.approve(await ask(harness), ADMIN)
         await ask(harness, "new.pay.example")  # the leader stops before it has stored this request
     async with open_harness(storage, cluster=cluster) as successor:
         assert statuses(successor) == expected
@@ -253,7 +256,7 @@ async def test_requests_survive_a_leader_change_and_a_restart():
 
 async def test_records_of_format_16_keep_their_meaning():
     async with open_harness(fallback={"other": MemoryCa()}) as harness:
-        approvals, now = harness.services.approvals, to_unix_milliseconds(harness.services.clock.now())
+        approvals, now = harness.services.features.approvals, to_unix_milliseconds(harness.services.clock.now())
         await harness.services.access.teams.save_team("pay", PROTECTING)
         await harness.services.access.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
         harness.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
@@ -280,13 +283,15 @@ async def test_records_of_format_16_keep_their_meaning():
 async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch):
     async with open_harness() as harness:
         monkeypatch.setattr(harness.cluster, "get_data_format", lambda: 16)
-        teams, approvals = harness.services.access.teams, harness.services.approvals
+        teams, approvals = harness.services.access.teams, harness.services.features.approvals
         for team in ("pay", "security"):
             await teams.save_team(team, PROTECTING)
         request_id = await ask(harness)
         assert json.loads(harness.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
         assert (
-            await harness.services.queued_requests.add(ALICE, None, certificate_params(domain=NAME), [request_id])
+            await harness.services.features.queued_requests.add(
+                ALICE, None, certificate_params(domain=NAME), [request_id]
+            )
             is None
         )
         await approvals.approve(request_id, member_of("pay"))

@@ -64,7 +64,7 @@ def make_runner(harness, renewals, registry) -> BulkOperationRunner:
         directives=harness.operations.directives,
         lifecycle=harness.services.certificates,
         operations=harness.operations,
-        drills=harness.services.drills,
+        drills=harness.services.features.bulk.drills,
         open_orders=harness.issuing.open_orders,
         renewals=renewals,
         revocation_queue=BulkRevocationQueue(

@@ -93,7 +93,7 @@ async def test_moved_certificate_can_be_transferred_after_the_old_issuer_is_remo
         second = ConfiguredIssuer(services.settings.issuers["second"], services.issuers.get("second"))
         services.issuers.replace_all({"second": second})
         harness.state.tokens.put("web", attrs.evolve(ALICE, id="web", username="web"))
-        done = await services.metadata_changes.transfer_certificates(
+        done = await services.features.bulk.metadata_changes.transfer_certificates(
             OperationParams(issuers=("second",), to="web"), lambda *_: None
         )
         assert (done.changed, done.errors) == (1, {})

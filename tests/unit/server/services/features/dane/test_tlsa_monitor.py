@@ -91,8 +91,8 @@ class MailServer:
 
     async def alerts(self):
         """Run the check, and return the details of the alerts that administrators are notified of, by title."""
-        await self.api.services.tlsa.check_due_certificates()
-        alerts = self.api.services.alerts.collector
+        await self.api.services.features.tlsa.check_due_certificates()
+        alerts = self.api.services.monitoring.alerts.collector
         return {
             alert.title: alert.detail
             for alert in (await compute_notified_alerts(alerts, None)).values()

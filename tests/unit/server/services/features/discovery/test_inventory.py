@@ -48,7 +48,7 @@ async def seeing(
 ) -> AsyncIterator[tuple[Harness, DiscoveryInventory, MovableClock]]:
     clock = MovableClock()
     async with open_harness(storage, clock=clock, **options) as harness:
-        yield harness, harness.services.discovery, clock
+        yield harness, harness.services.features.discovery, clock
 
 
 async def states(
@@ -239,7 +239,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
         await seen.refresh_notifications()
         assert not seen.list_new_certificates(None), "the day is not over"
         clock.at += timedelta(days=1)
-        alerts = harness.services.alerts.collector
+        alerts = harness.services.monitoring.alerts.collector
 
         async def titles() -> list[str]:
             await seen.refresh_notifications()

@@ -79,12 +79,12 @@ class Monitor:
     async def run_checks(self, **elapsed: float) -> tuple[str, list[str]]:
         """Let time pass, run the worker, and return the health level and the reasons of the first endpoint."""
         self.api.services.clock.at += timedelta(**elapsed)
-        await self.api.services.endpoints.checker.check_due_endpoints()
+        await self.api.services.features.endpoints.checker.check_due_endpoints()
         health = (await self.send("GET", "endpoints?limit=1"))[0]["health"]
         return health["level"], [reason["code"] for reason in health["reasons"]]
 
     async def list_notified_alerts(self, owner: str = "alice") -> list[Alert]:
-        collector = self.api.services.alerts.collector
+        collector = self.api.services.monitoring.alerts.collector
         return list((await compute_notified_alerts(collector, owner.__eq__)).values())
 
 

@@ -70,8 +70,8 @@ class Shop:
     async def check(self, **elapsed):
         """Let time pass, run the workers, and return the automatic endpoints by address."""
         self.services.clock.at += timedelta(**elapsed)
-        await self.services.endpoints.automatic.update_endpoints()
-        await self.services.endpoints.checker.check_due_endpoints()
+        await self.services.features.endpoints.automatic.update_endpoints()
+        await self.services.features.endpoints.checker.check_due_endpoints()
         return {entry["address"]: entry for entry in await self.monitor.send("GET", "endpoints?origin=automatic")}
 
     async def check_repeatedly(self):
@@ -197,7 +197,7 @@ async def test_fault_of_a_host_does_not_join_the_sent_alert_of_another_endpoint(
         sent_key = "endpoint_unreachable alice"
 
         async def select_alerts():
-            problems = await shop.services.alerts.collector.list_all_problems()
+            problems = await shop.services.monitoring.alerts.collector.list_all_problems()
             return (await select_notified_alerts(problems, "alice".__eq__, {sent_key})).alerts
 
         alerts = await select_alerts()
@@ -230,7 +230,7 @@ async def test_name_that_has_left_dns_is_no_outage(errno, is_outage):
         shop.serve(issue_chain("other.example.test"))
         await shop.check(hours=1)
         with mock.patch.object(
-            shop.services.endpoints.checker._prober, "resolve", side_effect=socket.gaierror(errno, "")
+            shop.services.features.endpoints.checker._prober, "resolve", side_effect=socket.gaierror(errno, "")
         ):
             await shop.check_repeatedly()
         assert bool(await shop.list_alerts()) == is_outage
@@ -252,7 +252,7 @@ async def test_host_causes_a_bounded_number_of_checks_for_covered_names(monkeypa
         assert len(await shop.check()) == 11
         await shop.report(*(f"site{number}.{SHOP}:443" for number in range(5)))
         assert len(await shop.check()) == 12
-        assert shop.services.endpoints.automatic.over_limit_count == 4
+        assert shop.services.features.endpoints.automatic.over_limit_count == 4
         await shop.monitor.add("manual.example.test")
 
 
@@ -282,7 +282,7 @@ async def test_checks_follow_the_certificate_and_end_with_its_names():
             assert await shop.get_level() == "outage"
         await shop.monitor.send("DELETE", "certificate/store?owner=bob", status=204)
         assert not await shop.check()
-        assert not len(shop.services.endpoints.registry.states)
+        assert not len(shop.services.features.endpoints.registry.states)
 
 
 async def test_manual_endpoint_has_precedence_and_a_removal_lasts():

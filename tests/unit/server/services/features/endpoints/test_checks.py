@@ -96,7 +96,7 @@ async def test_private_ca_is_trusted_with_its_revocations(monkeypatch: pytest.Mo
         services = monitor.api.services
         monkeypatch.setattr(type(services.issuers), "is_private_ca", lambda _self, name: name == "bare")
         monkeypatch.setattr(
-            type(services.private_cas), "get", lambda *_: SimpleNamespace(read_published=read_published)
+            type(services.features.private_cas), "get", lambda *_: SimpleNamespace(read_published=read_published)
         )
         monitor.network.servers["127.0.0.1"] = to_pem(leaf)
         await monitor.add()
@@ -163,7 +163,7 @@ async def test_name_that_moves_outside_the_allowed_networks_is_neither_contacted
 async def test_development_server_allows_only_loopback() -> None:
     async with open_monitor(flags=Flags(dev=True)) as monitor:
         endpoint = MonitoredEndpoint(owner="alice", host=SHOP, port=443, confirmed_addresses=("10.0.0.1",))
-        assert monitor.api.services.endpoints.checker.get_address_policy(endpoint) is LOOPBACK_ONLY
+        assert monitor.api.services.features.endpoints.checker.get_address_policy(endpoint) is LOOPBACK_ONLY
 
 
 @pytest.mark.exhaustive
@@ -216,7 +216,7 @@ async def test_certificate_is_verified_only_if_every_name_is_checked_completely(
             raise AcmeManagerError("the engine is sealed")
 
         monkeypatch.setattr(type(services.issuers), "is_private_ca", lambda _self, name: name == "test")
-        monkeypatch.setattr(type(services.private_cas), "get", fail_to_read)
+        monkeypatch.setattr(type(services.features.private_cas), "get", fail_to_read)
         await monitor.add(status=200)
         assert await monitor.run_checks() == NOT_VERIFIED
         assert "chain was not validated" in (await monitor.send("GET", "endpoints"))[0]["skipped_parts"][0]
@@ -319,7 +319,7 @@ async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_monitor() as monitor:
-        services = monitor.api.services.endpoints
+        services = monitor.api.services.features.endpoints
         monitor.network.servers["127.0.0.1"] = HANGS
         await services.store.save(
             "bob", [MonitoredEndpoint(owner="bob", host=SHOP, port=port) for port in range(1, 301)]
@@ -334,7 +334,7 @@ async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_
 
 async def test_checks_that_are_due_at_once_are_spread(autojump_clock: trio.abc.Clock) -> None:
     async with open_monitor() as monitor:
-        services = monitor.api.services.endpoints
+        services = monitor.api.services.features.endpoints
         monitor.network.servers["127.0.0.1"] = REFUSED
         endpoints = [MonitoredEndpoint(owner="bob", host=SHOP, port=port) for port in range(1, 51)]
         await services.store.save("bob", endpoints)
@@ -359,7 +359,7 @@ async def test_concurrent_results_do_not_queue_up_for_the_thread_that_orders_nee
     report = EndpointProbeReport(addresses=(AddressProbeReport(address="127.0.0.1", chain=EXPIRED),))
     async with open_monitor() as monitor, trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(monitor.api.services.endpoints.recorder.record, endpoint, report)
+            nursery.start_soon(monitor.api.services.features.endpoints.recorder.record, endpoint, report)
     assert events == ["queued", "finished"] * 3
 
 

@@ -75,7 +75,7 @@ async def test_only_lan_addresses_can_be_confirmed():
         "192.0.2.1",
     )
     async with open_monitor(common=COMMON) as monitor:
-        services = monitor.api.services.endpoints
+        services = monitor.api.services.features.endpoints
         texts = (*addresses, "10.0.0.0/8", "fd12::1%eth0", "nas")
         for text in texts:
             assert "can't be confirmed" in (await monitor.add(confirmed_addresses=[text], status=400))["detail"]
@@ -123,7 +123,7 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
 
     text = f"Gerät;Host;Port\nMail;{SHOP};587\nGate;{FIREWALL};\nLocal;127.0.0.1;\nOld;{SHOP};\nURL;https://a:secret@b;"
     async with open_monitor(common=COMMON) as monitor, serving(monitor.api.app) as server:
-        monkeypatch.setattr(monitor.api.services.endpoints.checker._prober, "resolve", resolve)
+        monkeypatch.setattr(monitor.api.services.features.endpoints.checker._prober, "resolve", resolve)
         await monitor.add(confirmed_addresses=[NAS], allow_untrusted=True)
         await monitor.send("POST", "endpoints/import", {"owner": "alice", "text": text}, status=400)
         alice = monitor.api.token()
@@ -163,7 +163,7 @@ async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch
         return {ip_address(FIREWALL if host == "gate.example.test" else NAS)}
 
     async with open_monitor(common=COMMON) as monitor, serving(monitor.api.app) as server:
-        monkeypatch.setattr(monitor.api.services.endpoints.checker._prober, "resolve", resolve)
+        monkeypatch.setattr(monitor.api.services.features.endpoints.checker._prober, "resolve", resolve)
         params = certificate_params(domain=SHOP, san="gate.example.test", name="web")
         await monitor.api.harness.certificates.request(ALICE, params)
         site = Site(server)

@@ -28,7 +28,7 @@ POP3 = [(b"", b"+OK\r\n"), (b"STLS\r\n", b"+OK\r\n")]
 async def check_continuously(api: Api) -> None:
     """Do the work of the leader's worker, which a test node does not run."""
     while True:
-        await api.services.endpoints.checker.check_due_endpoints()
+        await api.services.features.endpoints.checker.check_due_endpoints()
         await trio.sleep(0.05)
 
 
@@ -115,7 +115,7 @@ endpoints:
         changed = text.replace("certificate: web/shop", "allow_untrusted: true")
         assert (await site.apply(changed))[name]["action"] == "update"
         assert (await site.apply("{version: 1, endpoints: []}", "--prune"))[name]["action"] == "delete"
-        assert not site.services.endpoints.registry.count_of_owner("web")
+        assert not site.services.features.endpoints.registry.count_of_owner("web")
 
 
 @pytest.mark.exhaustive

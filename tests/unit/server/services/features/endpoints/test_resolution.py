@@ -31,7 +31,7 @@ async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_rea
             await monitor.run_checks(minutes=5)
         assert await list_sent_kinds() == {"problem"}
 
-        endpoints = monitor.api.services.endpoints
+        endpoints = monitor.api.services.features.endpoints
         for key, _ in list(endpoints.registry.states.items()):  # earlier releases store no results
             endpoints.registry.results.remove(key)
         for _ in range(FAILURES_BEFORE_ALERT):

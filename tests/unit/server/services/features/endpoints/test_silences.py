@@ -21,8 +21,8 @@ async def add_expiring_endpoint(monitor: Monitor, port: int, days_left: int) -> 
 
 async def assert_silenced(monitor: Monitor, *, expected: bool) -> None:
     """Check the owner's receivers, the list of silences and the alert."""
-    silencer = monitor.api.services.silencer
-    problems = await monitor.api.services.alerts.collector.list_all_problems()
+    silencer = monitor.api.services.monitoring.silencer
+    problems = await monitor.api.services.monitoring.alerts.collector.list_all_problems()
     await silencer.end_exceeded_silences(problems)
     silences = silencer.list_silences_of_receiver("alice".__eq__)
     notified = await select_notified_alerts(problems, "alice".__eq__, silences=silences)
@@ -44,7 +44,7 @@ async def test_silence_ends_only_if_an_endpoint_gets_worse(event: str) -> None:
         await assert_silenced(monitor, expected=True)
 
         if event == "restart":  # the results of checks are not stored
-            states = monitor.api.services.alerts.collector.endpoints.states
+            states = monitor.api.services.monitoring.alerts.collector.endpoints.states
             for key, _ in list(states.items()):
                 states.remove(key)
             await monitor.run_checks(minutes=1)
@@ -80,7 +80,7 @@ async def test_form_does_not_silence_an_outage_that_began_after_it_was_opened() 
 
         page = await admin.submit(page.form("alert-silence"), reason="known")
         assert "has become worse" in page.said
-        assert not monitor.api.services.silencer.store.list_active()
+        assert not monitor.api.services.monitoring.silencer.store.list_active()
         await admin.submit(page.form("alert-silence"))
-        (silence,) = monitor.api.services.silencer.store.list_active()
+        (silence,) = monitor.api.services.monitoring.silencer.store.list_active()
         assert f'class="truncate">{silence.title}<' in (await admin.get("audit?action=problem.silence")).body

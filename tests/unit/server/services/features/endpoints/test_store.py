@@ -116,13 +116,13 @@ async def test_deleted_endpoint_and_its_result_stay_deleted_after_a_rollback() -
         storage.restore(snapshot)
         harness.cluster.storage.rolled_back = True
         await harness.base.collections.reconcile(after_rollback=True)
-        await monitor.api.services.endpoints.store.remove_orphaned_results()
+        await monitor.api.services.features.endpoints.store.remove_orphaned_results()
         assert not list(harness.cluster.items("endpoint"))
 
 
 async def test_endpoint_that_is_removed_during_its_check_leaves_no_state(autojump_clock: trio.abc.Clock) -> None:
     async with open_monitor() as monitor:
-        services = monitor.api.services.endpoints
+        services = monitor.api.services.features.endpoints
         monitor.network.servers["127.0.0.1"] = HANGS
         await monitor.add()
         async with trio.open_nursery() as nursery:

@@ -15,7 +15,7 @@ from tests.unit.server.services.monitoring.notifications.harness import make_dis
 
 
 async def buy(harness, name, days, **options):
-    imports = harness.services.imports
+    imports = harness.services.features.imports
     pending = await imports.csrs.get_or_create(ALICE, CsrParams(name=name, domain=f"{name}.example.com"))
     chain = sign_csr(pending.csr, end=NOW + timedelta(days=days)) + CA_BUNDLE
     await imports.importer.import_files(ALICE, [UploadedFile("chain", chain)], "", ImportOptions(name=name, **options))

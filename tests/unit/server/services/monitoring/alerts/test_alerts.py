@@ -29,7 +29,8 @@ async def failing(harness: Harness, domain: str, **state: object) -> None:
 
 async def alert_titles(harness: Harness, owner: str = "") -> Mapping[str, str]:
     alerts = await compute_notified_alerts(
-        harness.services.alerts.collector, (lambda candidate_owner: candidate_owner == owner) if owner else None
+        harness.services.monitoring.alerts.collector,
+        (lambda candidate_owner: candidate_owner == owner) if owner else None,
     )
     return {key: alert.title for key, alert in alerts.items()}
 
@@ -81,7 +82,7 @@ async def test_notification_about_expired_certificates_begins_with_a_noun() -> N
             harness.state.publish_certificate(
                 replace(stored.certificate, expires=format_go_time(NOW - timedelta(hours=1)))
             )
-            (alert,) = (await compute_notified_alerts(harness.services.alerts.collector, None)).values()
+            (alert,) = (await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)).values()
             assert alert.detail.startswith(f"{beginning} expired.")
 
 
@@ -91,7 +92,7 @@ async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
         await failing(harness, "b.shop.test", error="no host b.shop.test", cause="challenge")
         await failing(harness, "c.other.test", error="no host c.other.test", cause="challenge")
         await failing(harness, "d.shop.test", error="it is forbidden", cause="rejected")
-        alerts = await compute_notified_alerts(harness.services.alerts.collector, None)
+        alerts = await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)
         shop, other = (alerts[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
         assert "Certificates from test: a.shop.test, b.shop.test" in shop.detail
         assert "Renewal failed: d.shop.test" in shop.detail
@@ -102,7 +103,7 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
     stalled = {"cause": "ca_unavailable", "runbook_key": "CA stalled", "cure": "another_ca", "failures": 3}
     async with open_harness() as harness:
         await failing(harness, "a.test", error="the CA is still validating the names", **stalled)
-        (alert,) = (await compute_notified_alerts(harness.services.alerts.collector, None)).values()
+        (alert,) = (await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)).values()
         assert "`fallback`" in alert.detail
         assert alert.runbook_key == "CA stalled"
 
@@ -126,7 +127,7 @@ async def test_expiring_token_raises_no_alert_once_replaced() -> None:
         soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
         harness.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
         assert await alert_titles(harness) == {"token old": "A token of alice expires on 29 Nov 2026"}
-        alerts = await compute_notified_alerts(harness.services.alerts.collector, None)
+        alerts = await compute_notified_alerts(harness.services.monitoring.alerts.collector, None)
         assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
         harness.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
         assert await alert_titles(harness) == {}

@@ -88,7 +88,7 @@ async def list_subjects(api: Api, owner: str | None = None) -> list[list[str]]:
 
 
 async def list_awaiting_retry(api: Api) -> set[str]:
-    problems = (await api.services.alerts.collector.list_all_problems()).problems
+    problems = (await api.services.monitoring.alerts.collector.list_all_problems()).problems
     return {problem.facts.domain for problem in problems if problem.awaits_retry}
 
 

@@ -53,7 +53,7 @@ async def test_leader_uses_its_own_problem_and_publishes_the_released_form(local
     async with open_site(monkeypatch) as site:
         local_problems.append(system.build_dependency_problem("dns route53", "broken"))
         await site.dispatch()
-        (problem,) = (await site.api.services.alerts.collector.list_all_problems()).problems
+        (problem,) = (await site.api.services.monitoring.alerts.collector.list_all_problems()).problems
         title = "DNS provider route53 can't be used"
         assert problem == replace(local_problems[0], title=f"{title} (alone)")
         (published,) = msgspec.json.decode(site.api.harness.cluster.get("member/alone/troubles"))

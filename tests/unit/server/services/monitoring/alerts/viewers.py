@@ -12,7 +12,7 @@ from acme_manager.server.services.wiring import Services
 async def compute_active_alerts(
     services: Services, owner: str | None = None, *, is_public: bool = False
 ) -> list[ActiveAlert]:
-    sources = services.alerts.collector
+    sources = services.monitoring.alerts.collector
     scope = CertificateAccessFilter(owner)
     overview = await sources.catalogue.build_overview(scope)
     reader = Reader(access=scope, is_admin=owner is None and not is_public, is_public=is_public)

@@ -22,11 +22,11 @@ def make_dispatcher(harness: Harness, log: Callable[[Notification], None] = lamb
     """Create the dispatcher of a node that has just started or become leader."""
     services = harness.services
     return NotificationDispatcher(
-        alerts=services.alerts.collector,
-        context=services.alerts.context,
+        alerts=services.monitoring.alerts.collector,
+        context=services.monitoring.alerts.context,
         plans=services.renewal.plans,
-        silencer=harness.services.silencer,
-        notifier=services.notifier,
+        silencer=harness.services.monitoring.silencer,
+        notifier=services.monitoring.notifier,
         deps=harness.base,
         record_in_audit_log=log,
     )

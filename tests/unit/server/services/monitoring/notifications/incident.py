@@ -58,7 +58,7 @@ def start_incident(site: Site) -> None:
 
 def start_incident_with_unrenewable_certificates(site: Site) -> None:
     blocker = SettingsBlocker(BlockingSetting.DNS_CREDENTIALS, "the DNS credentials 'removed' are missing")
-    renewability = site.api.services.alerts.context.renewability
+    renewability = site.api.services.monitoring.alerts.context.renewability
     renewability.find_blocker = lambda certificate: blocker if certificate.dns_challenge else None
     for domain, days_left in (("a.blocked.test", 50), ("b.blocked.test", 50), ("expired.other.test", -1)):
         publish_certificate(site, "alice", domain, days_left, dns_challenge="removed")

@@ -35,7 +35,7 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
         assert await now.after(first) == []
         failed = [
             family_sample
-            for family in now.harness.services.notifier.failed.collect()
+            for family in now.harness.services.monitoring.notifier.failed.collect()
             for family_sample in family.samples
         ]
         assert ({"receiver": "hook"}, 0) in [(sample.labels, sample.value) for sample in failed]
@@ -244,7 +244,9 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
             stored = (await now.harness.storage.get_consistent(KEY)).value
         assert stored is not None
         assert json.loads(stored["ledgers"])["hook"].keys() == {"problems", "digest"}  # nodes of version 11 may lead
-        assert now.harness.services.notifier.get_last_attempt("hook").warning == "joe@x.example: 451 greylisted"
+        assert (
+            now.harness.services.monitoring.notifier.get_last_attempt("hook").warning == "joe@x.example: 451 greylisted"
+        )
         failed.clear()
         await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
         assert got == ["all"]
@@ -268,7 +270,7 @@ async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeed
         assert got == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0]
         now.box.unheard = "-"
         now.harness.cluster.leading = True
-        await now.harness.services.notifier.send_test_message("hook", "Somebody")
+        await now.harness.services.monitoring.notifier.send_test_message("hook", "Somebody")
         assert await now.after(node, seconds=1) == ["Issuer test is unavailable"]
 
 
@@ -277,7 +279,7 @@ async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_pa
     file = tmp_path / "secret"
     async with scene(**{key: SecretSource(str(file))}) as now:
         file.write_text(now.box.hook if key == "to" else SECRET)
-        await now.harness.services.notifier.send_test_message("hook", "Somebody")
+        await now.harness.services.monitoring.notifier.send_test_message("hook", "Somebody")
         file.write_text("")  # the file is being replaced, or the disk is full
         now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         node = make_dispatcher(now.harness)
@@ -395,5 +397,5 @@ async def test_test_notification_fails_if_no_incident_is_opened(monkeypatch: pyt
         "acme_manager.server.services.monitoring.notifications.notifier.send_via_apprise", accept_only_resolutions
     )
     async with scene(to="pagerduty://key@token", signing_secret="") as now:
-        attempt = await now.harness.services.notifier.send_test_message("hook", "Somebody")
+        attempt = await now.harness.services.monitoring.notifier.send_test_message("hook", "Somebody")
     assert attempt.error == "error=400"

@@ -81,13 +81,13 @@ async def test_rejected_recipient_is_an_alert_until_the_receiver_is_fixed(monkey
         return NotificationDeliveryReport(failed={} if only_target else failed)
 
     async def list_reasons():
-        found = await harness.services.alerts.collector.list_all_problems(lambda _owner: True)
+        found = await harness.services.monitoring.alerts.collector.list_all_problems(lambda _owner: True)
         return [problem.reason for problem in found.problems if problem.group == DELIVERY_ALERT_KEY]
 
     monkeypatch.setattr(notifier, "send_via_apprise", send)
     async with scene(to="mailto://x.example", signing_secret="") as now:
         harness = now.harness
-        await harness.services.notifier.send_test_message("hook", "node")
+        await harness.services.monitoring.notifier.send_test_message("hook", "node")
         await harness.base.collections.open(NOTIFICATION_ATTEMPTS).flush()
         await load_from_storage(harness, NOTIFICATION_ATTEMPTS)
         for _ in range(4):
@@ -104,6 +104,6 @@ async def test_rejected_recipient_is_an_alert_until_the_receiver_is_fixed(monkey
             common = attrs.evolve(settings.common, notifications=(receiver,))
             settings.apply_config(attrs.evolve(settings.config, common=common))
         else:
-            await harness.services.notifier.send_test_message("hook", "node")
+            await harness.services.monitoring.notifier.send_test_message("hook", "node")
         await now.after(make_dispatcher(harness))
         assert not await list_reasons()

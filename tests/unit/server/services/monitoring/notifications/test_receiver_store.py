@@ -194,7 +194,7 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
         pager = StoredReceiver(
             name="pager", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET, min_severity="critical"
         )
-        await services.receivers.save_receiver("pager", lambda _: pager)
+        await services.monitoring.receivers.save_receiver("pager", lambda _: pager)
         dispatcher = make_dispatcher(harness)
 
         async def dispatch_after(hours: int, *, expires_in_hours: int | None = None) -> list[str]:
@@ -238,10 +238,10 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
         hook = StoredReceiver(name="hook", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET)
         dispatcher = make_dispatcher(harness)
         if has_unreadable_receiver:
-            monkeypatch.setattr(services.receivers, "refresh", AsyncMock(return_value=False))
+            monkeypatch.setattr(services.monitoring.receivers, "refresh", AsyncMock(return_value=False))
 
         async def dispatch(*, paused: bool, has_alert: bool) -> list[str]:
-            await services.receivers.save_receiver("hook", lambda _: attrs.evolve(hook, paused=paused))
+            await services.monitoring.receivers.save_receiver("hook", lambda _: attrs.evolve(hook, paused=paused))
             served = ServedCertificateProbe(ok=True, serial="a", not_after=format_rfc3339(clock.at + timedelta(days=3)))
             deleted = (InstalledCertificate(issuer="test", domain="a.example", served=served),) if has_alert else ()
             services.hosts.reports.accept_report("alice", AgentHostReport(host="web", certificates=deleted))
@@ -255,7 +255,7 @@ async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
         (title,) = await dispatch(paused=False, has_alert=True)
         assert "a.example" in title
         assert await dispatch(paused=True, has_alert=False) == []
-        assert not services.notifier.get_last_attempt("hook"), (
+        assert not services.monitoring.notifier.get_last_attempt("hook"), (
             "every node forgets the last delivery, and with it a failure"
         )
         assert await dispatch(paused=False, has_alert=False) == []

@@ -44,7 +44,7 @@ async def test_upgrade_sends_nothing_and_keeps_all_silences(data_format, variant
         START_BY_FORMAT[data_format](site)
         await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).edit("", lambda _: stored.history)
         for silence in stored.silences:
-            await site.api.services.silencer.store.save(silence)
+            await site.api.services.monitoring.silencer.store.save(silence)
         await site.restart()
         for _ in range(2):
             await site.dispatch(minutes=5)
@@ -59,7 +59,7 @@ async def test_ids_digests_and_levels_are_those_of_the_earlier_release(data_form
     async with open_site(monkeypatch) as site:
         START_BY_FORMAT[data_format](site)
         assert [alert["title"] for alert in await site.call("GET", "alerts") if alert["id"] not in earlier_ids] == []
-        problems = await site.api.services.alerts.collector.list_all_problems()
+        problems = await site.api.services.monitoring.alerts.collector.list_all_problems()
     levels = {
         digest: subject.level
         for subject in problems.iter_silence_subjects(problems.problems)
@@ -75,5 +75,5 @@ async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
         await site.silence("revoked.test")
         assert await site.dispatch()
         history = await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).reread("")
-        stored = msgspec.json.encode([history, site.api.services.silencer.store.list_active()]).decode()
+        stored = msgspec.json.encode([history, site.api.services.monitoring.silencer.store.list_active()]).decode()
         assert not [field for field in ("rank", "cause", "outages", "includes_consequences") if f'"{field}"' in stored]

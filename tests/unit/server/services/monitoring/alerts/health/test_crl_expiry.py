@@ -38,7 +38,7 @@ def report(api, *crls, host="gate", **options):
 
 async def crl_alerts(api, owner=None):
     """Return the alerts about CRLs as if they had been sent, which keeps them apart from an offline agent's alert."""
-    found = await api.services.alerts.collector.list_all_problems()
+    found = await api.services.monitoring.alerts.collector.list_all_problems()
     sent_keys = {problem.notification_key for problem in found.problems}
     notified = await select_notified_alerts(found, owner and owner.__eq__, sent_keys)
     return [alert for alert in notified.alerts.values() if " CRL " in alert.key]

@@ -122,7 +122,7 @@ class Fleet:
     async def discover(self, remaining: timedelta) -> None:
         self.partner_expires = self.clock.at + remaining
         leaf = make_certificate(PARTNER, PARTNER, serial=next(SERIALS), ends=self.partner_expires)
-        await self.api.services.discovery.record_submission("bob", build_report("nmap", (leaf, "lb:443")))
+        await self.api.services.features.discovery.record_submission("bob", build_report("nmap", (leaf, "lb:443")))
 
     async def apply(self, event: str, rng: Random) -> None:
         site = rng.choice([site for site in self.sites if site.has_host or not event.startswith("host")])
@@ -179,7 +179,7 @@ class Fleet:
         return await response.get_json() if response.is_json else await response.get_data(as_text=True)
 
     async def list_notified(self, owner: str = ""):
-        collector = self.api.services.alerts.collector
+        collector = self.api.services.monitoring.alerts.collector
         alerts = await compute_notified_alerts(collector, owner.__eq__ if owner else None)
         return list(alerts.values())
 
@@ -231,7 +231,7 @@ async def check_api(fleet: Fleet, owner: str = "") -> None:
 async def check_problem_list(fleet: Fleet) -> None:
     """The objects that the list of problems affects are the objects that the incremental totals count."""
     affected = set()
-    for problem in (await fleet.api.services.alerts.collector.list_all_problems()).problems:
+    for problem in (await fleet.api.services.monitoring.alerts.collector.list_all_problems()).problems:
         affected.update(unmanaged.title for unmanaged in problem.affects)
         if problem.blocks:
             affected.update(site.domain for site in fleet.sites)  # all have the same issuer
@@ -421,7 +421,7 @@ async def test_notified_alert_of_another_node_is_listed_once_it_lasts() -> None:
         ring.put("member/other/troubles", b'[{"key": "restart", "tone": "warn", "title": "Restart needed"}]')
         (notified,) = await fleet.list_notified()
         for now, titles in ((0, []), (30, []), (60, [notified.title])):
-            api.services.alerts.collector.node_alerts.exchange([], now)
+            api.services.monitoring.alerts.collector.node_alerts.exchange([], now)
             assert [alert["title"] for alert in await fleet.read("/api/v1/alerts")] == titles
 
 
@@ -500,7 +500,7 @@ async def test_scrape_and_single_pages_do_not_wait_for_a_rebuild_of_all_rows(mon
         assert "acme_manager_health_status" not in await fleet.read("/metrics")
         page = await (await administrator(fleet.api)).get("certificate?owner=alice&issuer=test&domain=a.example")
         assert "At risk" in page.root.one("h1").text
-        assert fleet.api.services.catalogue.certificates.is_rebuilding()
+        assert fleet.api.services.monitoring.catalogue.certificates.is_rebuilding()
         await check_server_interfaces(fleet, Random(1))
 
 

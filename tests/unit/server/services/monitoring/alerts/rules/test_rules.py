@@ -139,7 +139,7 @@ async def test_mass_failure_hides_no_other_failure_and_its_entries_are_reused(mo
             publish_certificate(site, "bob", f"{number}.test", 10 + number, "ca_unavailable")
         publish_certificate(site, "alice", "owner.test", 20, "ca_unavailable")
         publish_certificate(site, "bob", "cause.test", 21, "caa")
-        catalogue = site.api.services.catalogue.certificates
+        catalogue = site.api.services.monitoring.catalogue.certificates
         entries = (await catalogue.build_overview(ALL_CERTIFICATES, max_problems=4)).problems
         assert [entry.certificate.domain for entry in entries] == ["0.test", "1.test", "owner.test", "cause.test"]
         publish_certificate(site, "bob", "1.test", 11, "dns")
@@ -160,7 +160,7 @@ def test_every_reason_has_a_label():
 async def test_shared_list_tells_a_restricted_token_nothing_about_other_certificates(monkeypatch):
     async with open_site(monkeypatch) as site:
         start_incident(site)
-        problems = await site.api.services.alerts.collector.list_all_problems()
+        problems = await site.api.services.monitoring.alerts.collector.list_all_problems()
         alerts = await problems.build_alerts(Reader(access=CertificateAccessFilter("alice", ("other.test",))))
         assert [problem.key for alert in alerts for problem in alert.problems] == ["issuer test"]
 

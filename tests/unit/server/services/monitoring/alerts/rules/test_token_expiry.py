@@ -84,7 +84,7 @@ class Site:
         return (await (await administrator(api)).get(path)).text
 
     async def list_alerts(self) -> dict[str, Alert]:
-        return dict(await compute_notified_alerts(self.harness.services.alerts.collector, None))
+        return dict(await compute_notified_alerts(self.harness.services.monitoring.alerts.collector, None))
 
     async def find_alert(self, token: Token) -> Alert | None:
         return (await self.list_alerts()).get(f"token {token.id}")
@@ -251,7 +251,7 @@ async def test_agent_that_had_stopped_keeps_its_problem_keys_and_its_crl_outage(
         keys = []
         for day in (89, 91):
             await site.go_to_day(day)
-            found = await site.harness.services.alerts.collector.list_all_problems()
+            found = await site.harness.services.monitoring.alerts.collector.list_all_problems()
             keys.append({(problem.key, problem.notification_key) for problem in found.problems})
         assert keys[0] == keys[1]
         assert (await site.find_alert(token)).by == NOW + 14 * DAY
@@ -390,7 +390,7 @@ async def test_superseded_secret_predicts_no_date_until_the_reported_certificate
         expiry_date = f"{NOW + 90 * DAY:%Y-%m-%d}"
         assert expiry_date not in json.dumps([await site.read(path) for path in ("health", "forecast", "alerts")])
         await site.go_to_day(91)
-        problems = (await site.harness.services.alerts.collector.list_all_problems()).problems
+        problems = (await site.harness.services.monitoring.alerts.collector.list_all_problems()).problems
         assert [problem.outage_at for problem in problems if problem.code == alert.runbook_key] == [NOW + 90 * DAY]
 
 
