@@ -58,7 +58,7 @@ def describe_backups() -> BackupsResponse:
     status = services.backups.status
     settings = services.settings.config.backup
     locations = status.list_locations()
-    timer = status.monitor.timer_record
+    timer = services.health.backup.timer_record
     times = [timer.last if timer else None, *(location.made_at for location in locations)]
     return BackupsResponse(
         schedule=status.schedule,
