@@ -19,6 +19,7 @@ _SMTP_SERVER = re.compile(_SERVER_PATTERN)
 _SMTP_URL = re.compile(rf"(?P<scheme>mailtos?)://(?:(?P<user>[^:/]+):(?P<password>[^@/]+)@)?{_SERVER_PATTERN}/?")
 # Apprise skips a recipient with stray punctuation, and still reports a successful delivery.
 _EMAIL_ADDRESS = re.compile(r"[\w.!#$%&'*+/=?^`{|}~-]+@(?:[\w-]+(?:\.[\w-]+)*|\[[0-9.]+\])", re.ASCII)
+_INTENDED_ADDRESS = re.compile(r".+@.*|[\w.+-]+\.[A-Za-z]{2,}")
 _RECIPIENT = re.compile(
     r"""
     (?:\s?"[^"]{0,200}"\s*|[^@,;<>]{0,200})<\s*([^<>\s]+)\s*>  # Name <address>
@@ -144,12 +145,16 @@ def split_recipients(text: str) -> list[str]:
 
 
 def list_url_recipients(url: str, option_names: Collection[str] = ("to", "cc", "bcc")) -> list[str]:
-    """Return the recipients in the options of an email URL, including invalid entries. Other URLs have none."""
+    """Return the recipients in the options of an email URL, including mistyped addresses. Other URLs have none.
+
+    Like Apprise, skip other words, as in `Doe, Ann <ann@example.com>`, or in a team's contact.
+    """
     if url.partition("://")[0].lower() not in {*_SMTP_SCHEMES.values(), *MICROSOFT_365_SCHEMES}:
         return []
     options = re.findall(r"(?<=[?&;])(\w+)=(.*?)(?=&|;\w+=|$)", url)  # an option may be repeated
     text = ",".join(unquote(value) for name, value in options if name.lower() in option_names)
-    return [recipient.rstrip(".") or recipient for recipient in split_recipients(text)]
+    entries = (entry.rstrip(".") for entry in split_recipients(text))
+    return list(filter(_INTENDED_ADDRESS.fullmatch, entries))
 
 
 def describe_invalid_recipient(recipients: Iterable[str]) -> str:

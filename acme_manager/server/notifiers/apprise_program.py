@@ -67,7 +67,6 @@ _ADVICE_BY_HOST_AND_STATUS = {
 }
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
 _APOSTROPHE_IN_ADDRESS = re.compile(r"""(?<=[^\s,;:<>"])'(?=[^\s,;:<>"@]*@)""")
-_MISTYPED_ADDRESS = re.compile(r".+@.*|[\w.+-]+\.[A-Za-z]{2,}")  # a team's contact may have other text too
 _APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
@@ -311,7 +310,7 @@ def correct_email_recipients(service: Any, tracker: AppriseDeliveryTracker, url:
     Apprise refuses or shortens domains such as `intranet` or `example.lan2`.
     """
     invalid = [recipient for recipient in list_url_recipients(url) if describe_invalid_recipient([recipient])]
-    for recipient in filter(_MISTYPED_ADDRESS.fullmatch, invalid):
+    for recipient in invalid:
         tracker.record_failure("This is not a valid address.", name=recipient, permanent=True)
     addresses = dict.fromkeys(address for address in list_url_recipients(url, ["to"]) if address not in invalid)
     accepted_addresses = {address for _, address in service.targets}

@@ -84,3 +84,10 @@ async def test_url_and_field_read_the_same_recipients():
         await save(api, type="email", url=URL)
         assert await save(api, recipients='Ann B. Lee <a@example.com>; "Doe, Ben" <b@example.com>') == 200
         assert get_url(api).endswith("&to=a%40example.com%2Cb%40example.com")
+
+
+async def test_url_may_have_unquoted_names_beside_its_recipients():
+    async with open_api() as api:
+        await save(api, type="email", url=URL)
+        for recipient in ("Doe,%20Ann%20%3Ca@example.com%3E", "A.%20Doe%20a@example.com", "a@example.com%20(Ops)"):
+            assert await save(api, type="email", url=f"{URL.partition('&to=')[0]}&to={recipient}") == 200
