@@ -82,6 +82,8 @@ async def test_vault_keeps_tags_and_key_policy_and_gets_no_duplicate_versions(tm
 async def test_google_failures_are_explained(tmp_path: Path) -> None:
     payload = build_program_input("www.example.test")
     with google_certificate_manager(tmp_path) as cloud:
+        key_file = tmp_path / cloud.env["GOOGLE_APPLICATION_CREDENTIALS"]
+        key_file.write_text(key_file.read_text(), encoding="utf-8-sig")  # as a Windows editor saves the file
         program = make_program(GOOGLE, {**cloud.env, "GOOGLE_CERTIFICATE_SCOPE": "ALL_REGIONS"})
         other_key = RSAKey.generate_key(2048).as_pem(private=True).decode()
         await expect_failure(program, {**payload, "key": other_key}, "does not match", "")
@@ -89,6 +91,5 @@ async def test_google_failures_are_explained(tmp_path: Path) -> None:
         await expect_failure(program, payload, "Google-managed", "credentials")
         cloud.resources["www"] = {"scope": "EDGE_CACHE"}
         await expect_failure(program, payload, "another scope", "credentials")
-        key_file = tmp_path / cloud.env["GOOGLE_APPLICATION_CREDENTIALS"]
-        key_file.write_text(json.dumps({**json.loads(key_file.read_text()), "private_key": other_key}))
+        key_file.write_text(json.dumps({**json.loads(key_file.read_bytes()), "private_key": other_key}))
         await expect_failure(program, payload, "login to Google Cloud failed", "credentials")

@@ -101,6 +101,8 @@ async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path:
         login_key = identity.read_text()
         identity.write_text(login_key.strip(), encoding="utf-8-sig", newline="\r\n")  # as a Windows editor saves it
         assert "would" in await run_destination_program(tmp_path, "ssh", "preview", payload, **env)
+        identity.write_text("")
+        assert "key is empty" in (await run_destination_program(tmp_path, "ssh", "preview", payload, **env))["error"]
         identity.write_text(login_key)
         # A passphrase stands for a password, which would need a system account. ssh asks for both in the same way.
         await trio.run_process(["ssh-keygen", "-q", "-p", "-a", "1", "-N", "it's $ecret", "-f", way["SSH_IDENTITY"]])

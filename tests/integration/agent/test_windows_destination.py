@@ -53,13 +53,16 @@ async def test_central_certificate_store_gets_a_file_per_name_without_a_shell(tm
         await program.deliver_certificate(build_program_input("xn--strae-oqa.test"))
         assert read_fullchain(store / "straße.test.pfx") == read_fullchain(store / "xn--strae-oqa.test.pfx")
         (store / "folder.pfx").mkdir()
+        (tmp_path / "empty").touch(0o600)
         for variable, value, message in (
             ("PFX_PATH", r"C:\missing\www.pfx", "can't be written.*/C:/missing/www.pfx"),
             ("PFX_PATH", f"{store}/folder.pfx", "can't be written"),
+            ("PFX_PATH", r"\\files\certificates\www.pfx", "can't be a network share"),
             ("PFX_PATH", f"{store}/web.config", "must be the absolute path of a .pfx"),
             ("PKCS12_PASSWORD", "", "PKCS12_PASSWORD is not set"),
             ("PKCS12_LEGACY", "3des", "PKCS12_LEGACY must be"),
-            ("SSH_IDENTITY", "/dev/null", "Permission denied"),
+            ("SSH_IDENTITY", f"{tmp_path}/missing", "Permission denied"),
+            ("SSH_IDENTITY", f"{tmp_path}/empty", "the SSH key is empty or damaged"),
             ("SSH_KNOWN_HOSTS", "/dev/null", "not in known_hosts"),
             ("COMMAND", "Get-Date", "PowerShell did not start"),
         ):

@@ -143,8 +143,9 @@ def test_no_part_of_a_pasted_login_is_ignored(target_id, flags, message):
     assert SECRET not in str(raised.value)
 
 
-def test_public_ssh_key_is_refused(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("content", "message"), [("ssh-ed25519 AAAA ann@host\n", "a public key"), ("\n", "an empty")])
+def test_file_without_a_private_ssh_key_is_refused(tmp_path, monkeypatch, content, message):
     monkeypatch.setenv("HOME", str(tmp_path))
-    (tmp_path / "id.pub").write_text("ssh-ed25519 AAAA ann@host\n")
-    with pytest.raises(ConfigInvalid, match="is a public key"):
+    (tmp_path / "id.pub").write_text(content)
+    with pytest.raises(ConfigInvalid, match=message):
         answer_login_questions("ssh", {"address": "ann@nas", "ssh-key": "~/id.pub"})

@@ -140,7 +140,10 @@ def _parse_local_file(text: str) -> str:
 
 def _parse_ssh_key_file(text: str) -> str:
     path = _parse_local_file(text)
-    if read_single_value_file(path).startswith(_UNUSABLE_SSH_KEY_STARTS):
+    key = read_single_value_file(path)
+    if not key:
+        raise ValueError("is an empty file: give the file with the private key")
+    if key.startswith(_UNUSABLE_SSH_KEY_STARTS):
         raise ValueError("is a public key or a PuTTY key: give the private key in OpenSSH's format, without .pub")
     return path
 
