@@ -15,7 +15,7 @@ from acme_manager.common.config.model import ACME, VAULT_PKI, IssuerConfig
 from acme_manager.common.config.schema import parse_section
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.common.portable.pki_blocks import PkiFileError
-from acme_manager.common.util.pki_files import PkiFile, to_pem
+from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.limits.sizes import KIB, limited_list_field, limited_text_field, validate_field_sizes
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name, to_stored_challenge_name
 
@@ -134,9 +134,12 @@ def _normalize_ca_bundle(text: str) -> str:
     if not text.strip():
         return ""
     try:
-        return to_pem(PkiFile(text.encode(errors="replace"), decrypt=False).require_certificates())
+        file = PkiFile(text.encode(errors="replace"), decrypt=False)
+        file.require_certificates()
+        return "".join(file.require_pem_blocks("CERTIFICATE"))
     except PkiFileError as error:
-        raise InvalidRequest(f"'ca_bundle' {error}. Use the content of the file, not its path", "ca_bundle") from None
+        advice = "" if "BEGIN" in text else ". Use the content of the file, not its path"
+        raise InvalidRequest(f"'ca_bundle' {error}{advice}", "ca_bundle") from None
 
 
 def _check_acme_fields(params: IssuerParams, current: IssuerParams | None) -> Iterator[tuple[str, str]]:

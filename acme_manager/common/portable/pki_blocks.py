@@ -32,6 +32,8 @@ _LEGACY_ENCRYPTION_HEADERS = re.compile(r"\s*Proc-Type: 4,ENCRYPTED\s+(DEK-Info:
 
 _DER_SEQUENCE = 0x30
 _PKCS7_CERTIFICATES_TAG = 0xA0
+_REJECTED_PURPOSES_TAG = 0xA0
+_SERVER_PURPOSE_OIDS = (bytes.fromhex("06082b06010505070301"), bytes.fromhex("0604551d2500"))  # serverAuth, any purpose
 _DER_INDEFINITE_LENGTH = 0x80  # BER, which Windows writes in PKCS#7 and PKCS#12
 _PKCS7_START = bytes.fromhex("06092a864886f70d010702")  # the OID of signedData
 _PKCS12_START = bytes.fromhex("02010330")  # version 3, then a sequence
@@ -89,6 +91,7 @@ class EncodedPkiObject(NamedTuple):
     der: bytes  # empty if the PEM block is incomplete
     pem_label: str = ""
     encryption_header: str = ""  # `DEK-Info: …` of a private key in OpenSSL's traditional encrypted format
+    trust_settings: bytes = b""  # follow the certificate in OpenSSL's TRUSTED CERTIFICATE
 
 
 class EncodedPkiFile:
@@ -101,9 +104,15 @@ class EncodedPkiFile:
         self._reads_keystores = reads_keystores
 
     def require_pem_blocks(self, label: str, *, needs_order: bool = False) -> list[str]:
-        """Return the objects that belong under a PEM label, each in PEM. Raises PkiFileError."""
+        """Return the objects that belong under a PEM label, each in PEM. Raises PkiFileError.
+
+        A certificate that the file distrusts for servers is left out, because plain PEM would lose that mark.
+        """
         kind = _KIND_BY_PEM_LABEL[label]
-        objects = [block.der for block in self._iter_complete_blocks(kind)]
+        blocks = list(self._iter_complete_blocks(kind))
+        objects = [block.der for block in blocks if not _rejects_servers(block.trust_settings)]
+        if blocks and not objects:
+            raise PkiFileError("contains only certificates that are marked as distrusted")
         if kind is PkiObjectKind.CERTIFICATE:
             for bundle in self._iter_complete_blocks(PkiObjectKind.PKCS7):
                 objects += iter_pkcs7_certificates(bundle.der)
@@ -199,8 +208,7 @@ class EncodedPkiFile:
                 continue
             if _get_der_sequence_content(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
                 kind = PkiObjectKind.PKCS7
-            # A TRUSTED CERTIFICATE has OpenSSL's settings after its end.
-            yield EncodedPkiObject(kind, der[:length], label)
+            yield EncodedPkiObject(kind, der[:length], label, trust_settings=der[length:])
 
     def _add_problem(self, problem: str) -> None:
         if problem not in self.problems and len(self.problems) < _MAX_PROBLEMS:
@@ -318,6 +326,19 @@ def iter_pkcs7_certificates(der: bytes) -> Iterator[bytes]:
         _skip_element(certificates)  # only a truncated bundle ends here
     except ValueError:
         raise PkiFileError("contains a PKCS#7 bundle that is damaged, or of an unsupported type") from None
+
+
+def _rejects_servers(trust_settings: bytes) -> bool:
+    """Return True if OpenSSL's trust settings reject a certificate for TLS servers."""
+    fields = memoryview(_get_der_sequence_content(trust_settings))
+    with suppress(ValueError):
+        while fields:
+            remaining = _skip_element(fields)
+            if fields[0] == _REJECTED_PURPOSES_TAG:
+                purposes = bytes(fields[: len(fields) - len(remaining)])
+                return any(oid in purposes for oid in _SERVER_PURPOSE_OIDS)
+            fields = remaining
+    return False
 
 
 def _enter_element(data: memoryview) -> memoryview:

@@ -17,8 +17,8 @@ from acme_manager.common.config.stored_dns_credentials import (
 )
 from acme_manager.common.config.stored_issuer import IssuerParams, normalize_issuer
 from acme_manager.common.errors import ConfigInvalid, InvalidRequest
+from acme_manager.common.portable.pki_blocks import EncodedPkiFile
 from acme_manager.common.util.files import read_text_file
-from acme_manager.common.util.pki_files import PkiFile, to_pem
 from acme_manager.server.cli.installation.init_dns_provider import SelectedDnsProvider
 from acme_manager.server.dns.registry import validate_new_credentials
 from acme_manager.server.services.issuer_settings.record import IssuerSettingsRecord
@@ -82,4 +82,4 @@ def _build_issuer(settings: Mapping[str, Any]) -> IssuerParams:
 
 
 def _read_ca_bundle(path: str) -> str:
-    return to_pem(PkiFile.read(path).require_certificates())
+    return "".join(EncodedPkiFile(Path(path).read_bytes(), name=path).require_pem_blocks("CERTIFICATE"))

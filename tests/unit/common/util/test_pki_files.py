@@ -31,7 +31,7 @@ from acme_manager.agent.commands.adopt import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring import metrics as agent_metrics
 from acme_manager.agent.server.credentials import build_connection_settings
-from acme_manager.common.config import readers
+from acme_manager.common.config import readers, stored_issuer
 from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.model import IssuerConfig, TlsConfig
 from acme_manager.common.config.ui import OidcConfig
@@ -301,3 +301,18 @@ def test_pkcs7_with_indefinite_lengths_is_read():
     content = start + ROOT.public_bytes(Encoding.DER)
     assert PkiFile(content + bytes.fromhex("0000 3100 0000 0000 0000")).require_certificates() == [ROOT]
     assert not any(PkiFile(content[:end]).certificates for end in range(len(content)))
+
+
+@pytest.mark.parametrize(
+    ("trust_settings", "expected"),
+    [
+        ("300c a00a 06082b06010505070301", [ROOT]),  # openssl x509 -addreject serverAuth
+        ("3018 300a 06082b06010505070301 a00a 06082b06010505070304", [INTERMEDIATE, ROOT]),  # rejects only email
+    ],
+)
+def test_ca_bundle_of_an_issuer_gains_no_distrusted_ca(tmp_path, trust_settings, expected):
+    marked = INTERMEDIATE.public_bytes(Encoding.DER) + bytes.fromhex(trust_settings)
+    text = encode_pem_block("TRUSTED CERTIFICATE", marked) + to_pem([ROOT])
+    (tmp_path / "ca.pem").write_text(text)
+    assert stored_issuer._normalize_ca_bundle(text) == to_pem(expected)
+    assert "\n".join(read_pem_blocks(str(tmp_path / "ca.pem"), "CERTIFICATE")) == to_pem(expected).strip()
