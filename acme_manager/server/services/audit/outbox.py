@@ -47,6 +47,7 @@ class AuditJournal:
 
     def __init__(self, root: Path | None, node: str) -> None:
         self._path = None if root is None else root / ".acme-manager" / f"audit-{quote(node, safe='')}.jsonl"
+        self._read_error = ""
         self.entry_count = 0
 
     def append_entry(self, entry: AuditRecord) -> None:
@@ -95,17 +96,24 @@ class AuditJournal:
         except FileNotFoundError:
             pass
         except OSError as error:
-            _log.error(
-                "can't read the local buffer file of the audit log, so its entries may be lost; check the file's "
-                "owner and permissions",
-                path=str(self._path),
-                error=str(error),
-            )
+            self._read_error = str(error)
+            self._log_read_error()
         self.entry_count = len(entries)
         return entries
 
+    def _log_read_error(self) -> None:
+        _log.error(
+            "can't read the local buffer file of the audit log, so its entries may be lost; check the file's "
+            "owner and permissions, then restart this node",
+            path=str(self._path),
+            error=self._read_error,
+        )
+
     def _try_append_to_file(self, path: Path, entries: Iterable[AuditRecord]) -> bool:
         """Append entries to a file, all or none; return whether that worked."""
+        if self._read_error:  # keep the unread entries for the next start, and keep the alert active until then
+            self._log_read_error()
+            return False
         lines = "".join(
             json.dumps(audit_entry_to_json(entry), separators=(",", ":")) + "\n" for entry in entries
         ).encode()

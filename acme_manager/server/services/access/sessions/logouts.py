@@ -63,6 +63,7 @@ class RevokedSessions:
         self._folder = keys.ENDED_SESSION.build_path(deps.certificate_prefix)
         name = f"ended-sessions-{quote(ring.name, safe='')}.json"
         self._file = None if root is None else root / ".acme-manager" / name
+        self._is_file_unreadable = False  # the file is then left as it is, and read again before each save
         self._revoked: dict[str, int] = {}  # expiry times in Unix milliseconds, by session digest
         self._stored: dict[str, int] = {}  # the logouts that `load_from_storage` found
         self._unsaved: set[str] = set()
@@ -180,6 +181,8 @@ class RevokedSessions:
 
     async def _save_pending_revocations(self) -> None:
         """Write unsaved logouts to storage, and keep any that fail on disk."""
+        if self._is_file_unreadable:
+            self._load_unsaved_from_disk()
         try:
             await map_concurrently(
                 self._store_revocation,
@@ -199,7 +202,7 @@ class RevokedSessions:
         return f"{self._folder}/{expires_at}-{digest}"
 
     def _write_unsaved_to_disk(self) -> None:
-        if self._file is None:
+        if self._file is None or self._is_file_unreadable:
             return
         try:
             if self._unsaved:
@@ -217,15 +220,17 @@ class RevokedSessions:
             )
 
     def _load_unsaved_from_disk(self) -> None:
+        self._is_file_unreadable = False
         try:
             if self._file is not None:
                 self._merge_revocations(_decode_revocations(self._file.read_bytes(), str(self._file)))
         except FileNotFoundError:
             pass
         except OSError as error:
+            self._is_file_unreadable = True
             _log.error(
                 "can't read the local file of logouts that are not yet in storage; the logged-out web UI sessions "
-                "may be valid again until they expire. Check the file's permissions, then restart this node",
+                "may be valid again until they expire. Check the file's owner and permissions",
                 path=str(self._file),
                 error=str(error),
             )

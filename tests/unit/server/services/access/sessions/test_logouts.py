@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import structlog.testing
@@ -165,3 +166,20 @@ async def test_peer_input_never_becomes_a_storage_path(storage: MemoryStorage) -
     await instance.sync_with_storage()
     assert await storage.list("certificates") == []
     assert len(lines) == 3
+
+
+async def test_unreadable_file_is_kept_and_reported_until_it_can_be_read(storage, tmp_path):
+    storage.down = StorageUnavailable("sealed")
+    await node(storage, root=tmp_path).revoke_session(SESSION)
+    storage.down = None
+    later = node(storage, root=tmp_path)
+    with (
+        mock.patch.object(Path, "read_bytes", side_effect=PermissionError("denied")),
+        later.watch_peer_logouts(),
+        structlog.testing.capture_logs() as lines,
+    ):
+        await later.sync_with_storage()
+    await later.sync_with_storage()
+    assert SESSION in later
+    assert await stored(storage) == 1
+    assert [line["log_level"] for line in lines] == ["error"]
