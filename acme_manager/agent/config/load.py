@@ -56,6 +56,7 @@ from acme_manager.common.config.document import (
     KeyPath,
     ParseContext,
     YamlDocument,
+    format_key_path,
     read_yaml_document,
 )
 from acme_manager.common.config.environment import with_vault_address, with_vault_variables
@@ -63,7 +64,6 @@ from acme_manager.common.config.plugins import validate_plugins
 from acme_manager.common.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.config.warnings import (
-    EMPTY_ANCHOR_MESSAGE,
     find_syntax_warnings,
     find_vault_warnings,
     find_world_readable_secret_files,
@@ -99,6 +99,7 @@ class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[ValidationError, ...]
     strict_warnings: tuple[ValidationError, ...]
     unknown_keys: tuple[ValidationError, ...]
+    empty_anchors: frozenset[str]  # the settings whose value YAML has read as an anchor
     digest: str
     ended: bool
     load_error: ConfigInvalid | None = None
@@ -114,7 +115,7 @@ class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
             identities_by_setting[warning.where]: f"'format_password' {warning.message}"
             for warning in self.strict_warnings
             # Earlier releases renewed a certificate despite an anchor, so an upgrade must not stop those renewals.
-            if warning.where in identities_by_setting and not warning.message.startswith(EMPTY_ANCHOR_MESSAGE)
+            if warning.where in identities_by_setting and warning.where not in self.empty_anchors
         }
 
 
@@ -178,6 +179,7 @@ def load_agent_config(
         warnings=(*reader.unknown_keys, *reader.warnings, *permission_warnings),
         strict_warnings=tuple(reader.strict_warnings),
         unknown_keys=tuple(reader.unknown_keys),
+        empty_anchors=frozenset(map(format_key_path, reader.document.empty_anchors)),
         digest=reader.document.compute_digest(),
         ended=reader.document.ends_with_newline,
     )

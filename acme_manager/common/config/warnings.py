@@ -27,7 +27,6 @@ from acme_manager.common.net.tls_files import check_ca_file
 from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.common.sandbox.masking import is_location_variable
 
-EMPTY_ANCHOR_MESSAGE = "is ignored, since YAML reads a value that begins with & as an anchor: put the value in quotes"
 _TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
 """Matches a placeholder that Compose, Terraform or Ansible would replace."""
@@ -74,7 +73,7 @@ def find_syntax_warnings(document: YamlDocument) -> Iterator[SettingError]:
         if ":" in literal:
             yield key_path, "contains ':', so YAML reads it as a base-60 number: write a plain number, or quote text"
     for key_path in document.empty_anchors:
-        yield key_path, EMPTY_ANCHOR_MESSAGE
+        yield key_path, "is ignored, since YAML reads a value that begins with & as an anchor: put the value in quotes"
 
 
 def is_in_typographic_quotes(value: str) -> bool:
