@@ -108,6 +108,7 @@ from acme_manager.server.services.renewal.wiring import RenewalServices
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
 from acme_manager.server.services.runtime.dependencies import NodeContext, NodeDeps
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, JobRunner
 from acme_manager.server.services.runtime.readiness import (
     DependencyHealthTracker,
@@ -272,7 +273,14 @@ def make_node_deps(
     tasks.on_every_node.add_loops(renewability.run_forever)
     logged_storage = GuardedStorage(storage, ring.storage, log_before_write)
     access_changes = AccessChangeLog(guarded_storage, ring, state, prefix)
-    collection_deps = CollectionDeps(cluster=ring, state=state, change_log=access_changes, clock=context.clock)
+
+    async def report_undestroyed(path: str) -> None:
+        follow_ups = FollowUps(collections, context.clock)
+        await follow_ups.record(FollowUpKind.UNDESTROYED_KEYS, path, "Storage denied destroying replaced versions")
+
+    collection_deps = CollectionDeps(
+        cluster=ring, state=state, change_log=access_changes, clock=context.clock, report_undestroyed=report_undestroyed
+    )
     collections = CollectionRegistry(logged_storage, prefix, collection_deps)
     tasks.add_subscriptions(collections.subscribed)
     return NodeDeps(

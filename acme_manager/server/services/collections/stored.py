@@ -215,8 +215,8 @@ class StoredCollection(Generic[T]):
                 await self._storage.put(path, values[path], expected=child.version)
         await self._storage.put(record.path, values[record.path], expected=record.version)
 
-    async def destroy_replaced_secrets(self, record: Record) -> None:
-        """Destroy all versions of a record with secrets but the newest, unless Vault denies that."""
+    async def destroy_replaced_secrets(self, record: Record, report_denial: Callable[[str], Awaitable[None]]) -> None:
+        """Destroy all versions of a record with secrets but the newest. If Vault denies that, report the path."""
         if self._declaration.has_secrets and record.version:
             try:
                 versions = await self._storage.list_versions(record.path)
@@ -228,7 +228,9 @@ class StoredCollection(Generic[T]):
                     "key or a credential; correct the Vault policy to allow destroying versions of this secret",
                     path=record.path,
                     error=denied,
+                    alerted_as="undestroyed_keys",
                 )
+                await report_denial(record.path)
 
     def note_tombstone(self, name: str, version: int) -> None:
         """Remember an empty record, so that the leader can purge the record later."""

@@ -97,6 +97,7 @@ class CollectionDeps:
     state: ClusterState
     change_log: AccessChangeLog
     clock: Clock
+    report_undestroyed: Callable[[str], Awaitable[None]]  # gets the path of a record whose old secrets remain
     retry_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
     early_flush_requested: WakeupEvent = attrs.field(factory=WakeupEvent)
 
@@ -322,7 +323,7 @@ class Synchronizer(Generic[T]):
             self._require_term(term)
             self._publish_stored_edits(edits, unsaved)
             if record.name in self._unsettled:
-                await self._stored.destroy_replaced_secrets(record)
+                await self._stored.destroy_replaced_secrets(record, self._deps.report_undestroyed)
                 self._unsettled.pop(record.name, None)
 
     def _resolve_entry(self, record: Record, key: str, *, is_rolled_back: bool) -> bytes | None:

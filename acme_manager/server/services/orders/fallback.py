@@ -145,6 +145,7 @@ class IssuerFailover:
             uses_dns, _ = self.deps.issuers.resolve_challenges(ordered)
             if cause == CAA:
                 hint = await self._diagnose_caa(ordered, scope.deadline)
+                runbook_key = "CAA record"
             elif cause == CHALLENGE and uses_dns:
                 hint = await self._diagnose_excess_txt_records(ordered)
                 runbook_key = "stale TXT records"

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import attrs
 from prometheus_client import CollectorRegistry
@@ -137,7 +138,9 @@ def make_partial_deps(
         settings=settings, storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields
     )
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
-    collection_deps = CollectionDeps(cluster=cluster, state=base.state, change_log=base.access_changes, clock=clock)
+    collection_deps = CollectionDeps(
+        cluster=cluster, state=base.state, change_log=base.access_changes, clock=clock, report_undestroyed=AsyncMock()
+    )
     base.collections = CollectionRegistry(storage, "certificates", collection_deps)
     cluster.subscriptions.enter_context(base.collections.subscribed())
     base.is_test_copy = False

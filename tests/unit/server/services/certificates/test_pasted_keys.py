@@ -8,12 +8,13 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import structlog.testing
 import trio.testing
 
-from acme_manager.common.errors import InvalidRequest, StorageUnavailable
+from acme_manager.common.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificates.pasted_keys import KEY_SEARCH, KeySearchProgress
@@ -227,3 +228,10 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
     async with open_harness(harness.storage) as following:
         await following.services.certificates.pasted_keys.run_once()
         assert keys_in(following) == []
+
+
+async def test_key_that_storage_refuses_to_destroy_opens_a_follow_up(monkeypatch) -> None:
+    async with after() as harness:
+        monkeypatch.setattr(harness.storage, "destroy_versions", AsyncMock(side_effect=StorageDenied("denied")))
+        await harness.services.certificates.pasted_keys.run_once()
+        assert {follow_up.kind for follow_up in harness.base.follow_ups.list_open().values()} == {"undestroyed_keys"}

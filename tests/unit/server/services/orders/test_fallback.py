@@ -322,6 +322,8 @@ async def refused(record: str, *, silent: bool = False) -> str:
         with pytest.raises(IssuanceFailed) as caught:
             await harness.certificates.request(ALICE, certificate_params())
     assert caught.value.problem == forbidden
+    is_diagnosed = str(caught.value) != CAS_WORDS
+    assert classify_issuance_error(caught.value).runbook_key == ("CAA record" if is_diagnosed else "")
     return str(caught.value)
 
 

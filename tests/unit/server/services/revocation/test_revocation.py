@@ -290,6 +290,7 @@ async def test_undestroyable_versions_are_marked_as_revoked(
             patch.setattr(harness.storage, "destroy_versions", _failing(StorageDenied("Vault denies update")))
             await harness.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         assert (await readable(harness), await list_valid_versions(harness)) == ([1, 2, 3, 4, 5], [5])
+        assert [follow_up.kind for follow_up in harness.base.follow_ups.list_open().values()] == ["undestroyed_keys"]
         await harness.services.cleanup.run_once()
         assert (await readable(harness), len(harness.ca.revoked)) == ([5], 3)
 

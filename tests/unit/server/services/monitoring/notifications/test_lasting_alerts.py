@@ -1,18 +1,22 @@
 """Events that happen once, and need a person, are alerts from stored state."""
 
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
 
+from acme_manager.common.errors import CertificateRejected, StorageDenied
+from acme_manager.common.storage.keys import OnRestore
 from acme_manager.domain.cluster import formats
 from acme_manager.server.notifiers.send import NotificationDeliveryReport, RecipientDeliveryFailure
 from acme_manager.server.services.activity.notification_attempts import NOTIFICATION_ATTEMPTS
 from acme_manager.server.services.monitoring.alerts.rules.delivery_alerts import DELIVERY_ALERT_KEY
 from acme_manager.server.services.monitoring.notifications import notifier
-from acme_manager.server.services.runtime.follow_ups import FOLLOW_UPS, FollowUpKind
+from acme_manager.server.services.runtime.follow_ups import FOLLOW_UPS, FollowUpKind, FollowUps
 from tests.unit.server.api.audit.helpers import entries
-from tests.unit.server.services.harness import ALICE, NOW, certificate_params
+from tests.unit.server.services.collections.harness import FaultyStorage, Node, Note, declare_notes
+from tests.unit.server.services.harness import ALICE, NOW, certificate_params, open_harness
 from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
 from tests.unit.server.services.monitoring.notifications.site import ADMINISTRATORS, open_site
 
@@ -59,6 +63,50 @@ async def test_each_further_follow_up_is_notified_and_expires_also_while_version
         await site.call("POST", f"alerts/{first['id']}/dismiss")
         await site.dispatch(minutes=60)
         assert not await site.call("GET", "alerts?q=Happened")
+
+
+@pytest.mark.parametrize("data_format", [formats.ALERT_RECORDS - 1, formats.ALERT_RECORDS])
+async def test_follow_up_survives_a_change_of_leader_and_is_stored_once_the_format_allows(monkeypatch, data_format):
+    storage = FaultyStorage()
+    first = Node(FOLLOW_UPS, storage)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(first.cluster), "get_data_format", lambda _: data_format)
+        await first.lead()
+        await FollowUps(first.registry, first.deps.clock).record(FollowUpKind.LEAKED_KEY, "shop", "Happened")
+        second = await Node(FOLLOW_UPS, storage, first.copy_map()).lead()
+        await second.registry.catch_up()
+        assert len(second.collection.table) == 1
+        assert bool(await second.collection.stored.read_all_or_skip()) == (data_format == formats.ALERT_RECORDS)
+    await second.registry.catch_up()
+    restarted = await Node(FOLLOW_UPS, storage).lead()
+    assert [follow_up.name for _, follow_up in restarted.collection.table.items()] == ["shop"]
+
+
+async def test_replaced_secret_that_storage_refuses_to_destroy_is_notified(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        harness = site.api.harness
+        notes = harness.base.collections.open(declare_notes(OnRestore.REVERT, sharing=None, has_secrets=True))
+        monkeypatch.setattr(harness.storage, "destroy_versions", AsyncMock(side_effect=StorageDenied("denied")))
+        await notes.edit("a", lambda _: Note(1))
+        assert not await site.dispatch()
+        await notes.edit("a", lambda _: Note(2))
+        assert {receiver for receiver, _ in await site.dispatch()} == {ADMINISTRATORS}
+        (alert,) = await site.call("GET", "alerts?q=remain")
+        assert notes.stored.locate_path("a") in alert["title"]
+        await site.call("POST", f"alerts/{alert['id']}/dismiss", "alice", 404)
+        await harness.storage.purge(notes.stored.locate_path("a"))  # the harness accepts only the product's records
+
+
+async def test_wrongly_issued_certificate_that_cannot_be_revoked_opens_a_follow_up():
+    async def reject(step):
+        if step == "finalize":
+            raise CertificateRejected("wrong names", "an unreadable chain")
+
+    async with open_harness(before=reject) as harness:
+        with pytest.raises(CertificateRejected):
+            await harness.certificates.request(ALICE, certificate_params())
+        (follow_up,) = harness.base.follow_ups.list_open().values()
+        assert (follow_up.kind, follow_up.name) == (FollowUpKind.MANUAL_REVOCATION, "alice/test/example.com")
 
 
 async def test_token_with_the_reserved_owner_is_notified(monkeypatch):
