@@ -65,8 +65,8 @@ _ADVICE_BY_PROBLEM_TYPE = {
     "administrators-only": "Run 'acme-manager login' with an admin API key.",
     "read-only": "Run 'acme-manager login' with an admin API key that is not read-only.",
     "certificate-not-found": "Run 'acme-manager certificate list' to see the certificates that you can access.",
-    "certificate-exists": "Change the certificate with 'acme-manager certificate update', or request a second "
-    "certificate with --name.",
+    "certificate-exists": "Change the certificate with 'acme-manager certificate update CERTIFICATE', or request a "
+    "second certificate with --name.",
     "token-not-found": "Run 'acme-manager token list' to see the tokens.",
     "operation-not-found": "Run 'acme-manager operation list' to see the bulk operations.",
     "no-such-page": "Check the server's URL. If the URL is correct, the server is older than this program: upgrade the "

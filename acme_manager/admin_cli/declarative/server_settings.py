@@ -69,7 +69,7 @@ def _warn_about_unused_secrets(directory: Path, secrets: Secrets) -> None:
             if not secrets.get((kind.section, folder.name)):
                 _warn(
                     f"the secrets in {folder} are not applied, because the plan doesn't need them. "
-                    f"To rotate a secret, use 'acme-manager {command} update'."
+                    f"To rotate a secret, use 'acme-manager {command} update NAME'."
                 )
 
 

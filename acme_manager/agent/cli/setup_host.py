@@ -116,7 +116,7 @@ def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
         if value:
             exit_with_usage_error(
                 f"acme-manager-client setup: --{name} does not apply to a migration, which finds the services itself: "
-                f"remove --{name}. To change a service afterwards, use `{SERVICE_COMMAND} change`"
+                f"remove --{name}. To change a service afterwards, use `{SERVICE_COMMAND} change SERVICE`"
             )
 
 

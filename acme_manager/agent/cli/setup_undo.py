@@ -120,7 +120,7 @@ def _require_revertible_change(
     if agent_files is None and setup.metadata.description:
         raise Conflict(
             "the most recent change can't be undone, because the agent's files were edited at the same place "
-            f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change`"
+            f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change SERVICE`"
         )
     if not force:
         require_reclaimable(places, setup.metadata.removed_identity)

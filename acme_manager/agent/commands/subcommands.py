@@ -483,7 +483,7 @@ def _refuse_installed_certificates(
         if identity in identities:
             raise InputRejected(
                 f"this host only installs {identity}: {command} the certificate on its page in the web UI. To take it "
-                "off this host, remove its services with `acme-manager-client service remove`"
+                "off this host, remove its services with `acme-manager-client service remove SERVICE`"
             )
 
 

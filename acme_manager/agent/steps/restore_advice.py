@@ -18,8 +18,8 @@ from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
 _MAX_HOLD_LIFETIME_FRACTION = 0.9  # an expired certificate would break all names, not only the lost names
 _PROBLEM = f"{OLDER_VERSION_ERROR} of the certificate, for example after a restore, so this host keeps its version"
 _IMPORT_ADVICE = (
-    "import this host's certificate files with `acme-manager certificate import`. Include the key file only if the "
-    "server had the key"
+    "import this host's certificate files with `acme-manager certificate import FILE`. Include the key file only if "
+    "the server had the key"
 )
 
 

@@ -78,7 +78,7 @@ class CrlSelector:
         except ValueError as error:
             problem = (
                 f"the server sent no usable CRL ({error}), so no CRL was installed. Check the issuer on the Issuers "
-                "page of the web UI"
+                "page of the web UI (`acme-manager issuer list`)"
             )
             return CrlSelection(problems=[problem])
         await self._wait_until_valid(offered)

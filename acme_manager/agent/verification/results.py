@@ -127,7 +127,10 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
                 problems[identity] = result.message
             elif result.status is ServedNameStatus.EXPIRED and result.not_after:
                 if identity in self.install_only:
-                    advice = "Renew the certificate, or import its next version, on its page in the web UI"
+                    advice = (
+                        "Renew the certificate (`acme-manager certificate renew CERTIFICATE`), or import its next "
+                        "version, on its page in the web UI"
+                    )
                 else:
                     advice = f"Renew it: acme-manager-client renew {quote(identity)}"
                 problems[identity] = (

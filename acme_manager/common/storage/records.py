@@ -43,7 +43,7 @@ def limit_storage_wait() -> AbstractContextManager[object]:
         _INTERACTIVE_TIMEOUT_SECONDS,
         StorageUnavailable(
             f"storage did not answer within {_INTERACTIVE_TIMEOUT_SECONDS:g} s: try again. If this persists, see the "
-            "alerts on the Overview page",
+            "alerts on the Overview page (`acme-manager status`)",
             2.0,
         ),
     )

@@ -103,8 +103,8 @@ def add_new_root_to_bundle(bundle: str, now: datetime, crl_base_url: str = "") -
     if not entries or "PRIVATE KEY" not in entries[0]:
         raise Conflict(
             "the root of this private CA can't be rotated here, because the root key is offline. On this server, run "
-            "'acme-manager-server storage ca-request'. On the offline machine, create a new root and sign the request "
-            "with it. Then import the result on this server with 'acme-manager-server storage ca-signed FILE'"
+            "'acme-manager-server storage ca-request FILE'. On the offline machine, create a new root and sign the "
+            "request with it. Then import the result on this server with 'acme-manager-server storage ca-signed FILE'"
         )
     root = _create_ca_certificate("root", None, now - _BACKDATING, _ROOT_LIFETIME)
     intermediate = _create_ca_certificate("CA", root, now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)
@@ -217,7 +217,7 @@ def _find_certificate_for_pending_key(pending_key: str, certificates: Sequence[x
     if "PRIVATE KEY" not in pending_key:
         raise InvalidRequest(
             "no request is waiting for a certificate. If the file was not imported before, run 'acme-manager-server "
-            "storage ca-request', and have that request signed. To replace a CRL, import a file with only the CRL"
+            "storage ca-request FILE', and have that request signed. To replace a CRL, import a file with only the CRL"
         )
     public_key = encode_public_key_info(_load_ca_private_key(pending_key))
     matching = [certificate for certificate in certificates if encode_public_key_info(certificate) == public_key]

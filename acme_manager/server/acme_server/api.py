@@ -191,7 +191,8 @@ def _reject_lasting_access_for_member(token: Token, member: Viewer) -> None:
     if is_lasting and not current_services().access.tokens.lifetimes.may_create_lasting(token.username, member.origin):
         raise AccessDenied(
             "this token never expires, so only an administrator can get its EAB credentials. Select 'New ACME client' "
-            "on the Tokens page, or ask an administrator to allow lasting tokens for your team"
+            "on the Tokens page (`acme-manager acme-client add NAME --domain DOMAIN`), or ask an administrator to "
+            "allow lasting tokens for your team"
         )
 
 

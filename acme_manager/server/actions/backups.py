@@ -90,7 +90,7 @@ async def download_backup() -> Response:
     if len(content) > _MAX_DOWNLOAD_BYTES:
         raise Conflict(
             f"the backup is larger than {_MAX_DOWNLOAD_BYTES >> 20} MB: copy a daily backup from {local.folder} on the "
-            f"node '{services.instance_id}' instead, or run 'acme-manager-server backup' there"
+            f"node '{services.instance_id}' instead, or run 'acme-manager-server backup FILE' there"
         )
     await store_audit_intent("the download of the backup")
     headers = {"Content-Disposition": f'attachment; filename="{name}"', "Cache-Control": "no-store"}

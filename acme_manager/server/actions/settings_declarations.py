@@ -31,7 +31,9 @@ from acme_manager.server.actions.issuer_settings import (
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.certificates.declarations import DeclarationResult
 
-_SECRET_ADVICE = "is a secret: remove it from the declaration, and use 'acme-manager apply --secret-dir'"  # noqa: S105
+_SECRET_ADVICE = (
+    "is a secret: remove it from the declaration, and use 'acme-manager apply --file FILE --secret-dir DIR'"  # noqa: S105
+)
 
 
 @attrs.frozen(kw_only=True)

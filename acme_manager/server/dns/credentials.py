@@ -108,7 +108,10 @@ def select_provider_bindings(
             for zone in credentials.zones
         ]
         reason = describe_missing_credentials(credential_sets, dns_challenge, name, owner)
-        message = f"{reason}: add or edit credentials on the DNS providers page"
+        message = (
+            f"{reason}: add or edit credentials on the DNS providers page "
+            "(`acme-manager dns create NAME --provider PROVIDER --zone DOMAIN`)"
+        )
         domain = name.removeprefix("_acme-challenge.")  # suggest what to type, instead of the record's name
         raise DnsCredentialsMissing(message + format_did_you_mean_domain([domain], usable_zones))
     return [DnsProviderBinding(dns_challenge)]
@@ -116,7 +119,7 @@ def select_provider_bindings(
 
 def describe_where_to_edit(credentials: DnsCredentials) -> str:
     """Return the end of an instruction to change a set of credentials."""
-    return "on the DNS providers page" if credentials.is_stored else "in config.yml"
+    return "on the DNS providers page (`acme-manager dns update NAME`)" if credentials.is_stored else "in config.yml"
 
 
 def describe_missing_credentials(

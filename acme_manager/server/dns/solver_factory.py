@@ -330,7 +330,8 @@ class DnsSolverFactory:
         if credentials is None:
             raise DnsFailed(
                 f"the DNS credentials '{binding.credentials}' no longer exist; add them again on the DNS providers "
-                "page, or choose another dns_challenge",
+                "page (`acme-manager dns create NAME --provider PROVIDER --zone DOMAIN`), or choose another "
+                "dns_challenge",
                 cause="credentials",
             )
         variables = await self.secrets.read_variables(credentials)

@@ -380,7 +380,7 @@ class CaAccountManager:
             # Checked in advance, because a rejected registration would use up the EAB credentials.
             raise IssuanceFailed(
                 f"issuer '{self._config.name}': this CA requires a contact email address for the account; set the "
-                f"issuer's 'contact' {_describe_where_to_edit(self._config)}"
+                f"issuer's 'contact' {_describe_where_to_set_contact(self._config)}"
             )
         registration = messages.NewRegistration(
             terms_of_service_agreed=True,
@@ -495,8 +495,10 @@ def _advise_on_new_account(config: IssuerConfig) -> str:
     )
 
 
-def _describe_where_to_edit(config: IssuerConfig) -> str:
-    return "on the Issuers page" if config.is_stored else IN_CONFIG_FILE_HINT
+def _describe_where_to_set_contact(config: IssuerConfig) -> str:
+    if config.is_stored:
+        return "on the Issuers page (`acme-manager issuer update ISSUER --contact EMAIL`)"
+    return IN_CONFIG_FILE_HINT
 
 
 def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | None) -> str:
@@ -512,7 +514,7 @@ def _suggest_config_fix(config: IssuerConfig, problem: AcmeProblemDocument | Non
         return f"get EAB credentials from the CA, and set the issuer's 'eab', 'kid' and 'hmac' {IN_CONFIG_FILE_HINT}"
     if not config.contacts and (code == _EAB_REQUIRED or "contact" in detail or "email" in detail):
         # Without a contact, ZeroSSL reports an EAB error.
-        return f"set the issuer's 'contact' {_describe_where_to_edit(config)}"
+        return f"set the issuer's 'contact' {_describe_where_to_set_contact(config)}"
     if config.eab and (code == _EAB_REQUIRED or _MENTIONS_BINDING.search(detail)):
         return "check the issuer's 'kid' and 'hmac', or get new EAB credentials from the CA"
     if _reports_closed_account(problem):

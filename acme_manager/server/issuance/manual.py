@@ -21,8 +21,9 @@ from acme_manager.common.ports.issuance import (
 from acme_manager.domain.orders.order import CaOrder
 
 MANUAL_ORDER_MESSAGE = (
-    "this server can't order an imported certificate from its CA. Get a CSR with 'acme-manager certificate csr' or in "
-    "the web UI, send the CSR to the CA, and import the certificate that the CA returns"
+    "this server can't order an imported certificate from its CA. Get a CSR with "
+    "'acme-manager certificate csr CERTIFICATE' or in the web UI, send the CSR to the CA, and import the certificate "
+    "that the CA returns"
 )
 MANUAL_REVOCATION_MESSAGE = (
     "this server can't revoke an imported certificate. Revoke the certificate at the CA that issued it. Then import a "

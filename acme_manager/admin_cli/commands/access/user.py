@@ -178,7 +178,7 @@ def _find_user(session: Session, name: str) -> JsonObject:
             return user
     raise CliError(
         f"there is no invited user '{name}'",
-        "Run 'acme-manager user list'. For SSO users, use 'acme-manager user offboard'. "
+        "Run 'acme-manager user list'. For SSO users, use 'acme-manager user offboard USER'. "
         f"To review a key in config.yml or a removed user, run: {_format_review_command(name)}",
     )
 

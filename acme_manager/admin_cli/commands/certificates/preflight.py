@@ -136,7 +136,10 @@ def choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
     ]
     if len(choices) == 1:
         return str(choices[0])
-    advice = "Configure a DNS provider with 'acme-manager dns create' (needs administrator rights)."
+    advice = (
+        "Configure a DNS provider with 'acme-manager dns create NAME --provider PROVIDER --zone DOMAIN' (needs "
+        "administrator rights)."
+    )
     if choices:
         advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
     raise InvalidInput("a wildcard needs DNS-01, but this issuer uses HTTP-01", advice)

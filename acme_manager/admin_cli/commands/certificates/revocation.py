@@ -37,7 +37,8 @@ _REVOCATION_GRACE_SECONDS = 120
 _DEPLOYMENT_TIMEOUT_SECONDS = 30.0  # a connected agent needs a few seconds
 _NEXT_STEP_BY_KEY_SOURCE = {
     "server": "The server generates the new key.",
-    "host": "The host's agent generates the new key. Without an agent, run 'acme-manager certificate update --csr'.",
+    "host": "The host's agent generates the new key. Without an agent, run "
+    "'acme-manager certificate update CERTIFICATE --csr FILE'.",
     "acme_client": "The ACME client has to renew with a new key.",
 }
 
@@ -91,8 +92,9 @@ def replace_key(
     if result.get("imported"):
         session.print_result(
             result,
-            f"{reference.label} is imported, so its key is not replaced yet. Run 'acme-manager certificate csr', "
-            "import the new certificate, and revoke the old certificate at its CA.",
+            f"{reference.label} is imported, so its key is not replaced yet. Run "
+            "'acme-manager certificate csr CERTIFICATE', import the new certificate, and revoke the old certificate at "
+            "its CA.",
         )
         return ExitCode.NEEDS_ATTENTION
     _warn_about_imported_versions(session, reference)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from functools import partial
 from urllib.parse import parse_qsl, urlsplit
 
@@ -93,8 +92,8 @@ def print_alert(alert: JsonObject) -> None:
     if alert.get("silenced_until"):
         lines.append(f"Silenced until {format_time_with_distance(alert['silenced_until'])}")
     if alert.get("move_from_issuer"):
-        command = format_command("operation", "move")
-        lines.append(f"Move to another issuer: {command} --issuer {shlex.quote(alert['move_from_issuer'])} --to ISSUER")
+        command = format_command("operation", "move", "--issuer", alert["move_from_issuer"], "--to", "ISSUER")
+        lines.append(f"Move to another issuer: {command}")
     if alert["remedy"]:
         lines.append(f"Fix: {_describe_fix(alert)}")
     certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]

@@ -47,7 +47,8 @@ def reject_unconfirmed_inheritance(owner: str, team: Team, inheritance: str) -> 
         raise Conflict(
             f"the team needs confirmation, because {inheritance}. Choose another name, or confirm that the team "
             "inherits all this, and also the approval decisions, silences and audit log of all deleted teams with this "
-            f"name: use the checkbox in the web UI, 'acme-manager team {command} --inherit', or inherit=true in the API"
+            f"name: use the checkbox in the web UI, 'acme-manager team {command} TEAM --inherit', or inherit=true in "
+            "the API"
         )
 
 

@@ -362,7 +362,8 @@ class ServerConfigWriter:
             raise make_flag_error(
                 "--ca",
                 "is missing: config.yml has no issuer to change, so name the CA to add. To change a stored issuer or "
-                "stored DNS credentials, use the web UI, 'acme-manager issuer update' or 'acme-manager dns update'",
+                "stored DNS credentials, use the web UI, 'acme-manager issuer update ISSUER' or "
+                "'acme-manager dns update NAME'",
             )
         if not name:
             raise make_flag_error("--issuer", f"is missing: name the issuer to change, one of: {', '.join(acme_names)}")
@@ -556,7 +557,7 @@ def _check_first_file_issuers(config: Config, new_names: Collection[str]) -> Non
             raise make_setting_error(
                 setting,
                 f"names the stored issuer '{name}', so config.yml can't have issuers. Nothing was changed: add the "
-                "new issuer in the web UI, or with 'acme-manager issuer create'",
+                "new issuer in the web UI, or with 'acme-manager issuer create NAME --ca CA'",
             )
     print(_FIRST_FILE_ISSUER_NOTICE)
 

@@ -261,7 +261,8 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503,
         "state-not-current",
         "This node's data may be outdated",
-        "Try again in a few seconds, or use another node. If the error persists, check the Cluster page.",
+        "Try again in a few seconds, or use another node. If the error persists, check the Cluster page "
+        "(`acme-manager cluster show`).",
     ),
     errors.OutcomeUnknown: HttpProblemKind(
         503,
@@ -282,7 +283,8 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "unavailable",
         "A service that this server depends on is unavailable",
         "Try again in a minute. If the error persists, an administrator must fix the cause.",
-        admin_remedy="Try again in a minute. If the error persists, look for an alert on the Overview page.",
+        admin_remedy="Try again in a minute. If the error persists, look for an alert on the Overview page "
+        "(`acme-manager status`).",
     ),
     trio.TooSlowError: HttpProblemKind(
         504,

@@ -33,8 +33,8 @@ MIGRATION_FIELD = "migration"  # of an install command without a certificate, wh
 TRUSTED_ISSUER_FIELD = "trusted_issuer"  # of an install command for roots and CRLs, whose payload is only the owner
 # Not a lockout, which needs a report that the host may never send. The token goes first, because it can read a new key.
 LEAKED_INSTALL_COMMAND_ADVICE = (
-    "If an unknown host has used the install command, revoke that host's token on the Tokens page, and then replace "
-    "the certificate's key"
+    "If an unknown host has used the install command, revoke that host's token on the Tokens page "
+    "(`acme-manager token revoke TOKEN`), and then replace the certificate's key"
 )
 # The cache of invitation IDs that were not found.
 _MISSING_ID_CACHE_SECONDS = 60.0

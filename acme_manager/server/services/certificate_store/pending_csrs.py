@@ -80,7 +80,7 @@ class PendingCsrStore:
         if key not in existing and len(existing) >= MAX_PENDING_CSRS_PER_OWNER:
             raise Conflict(
                 f"'{owner}' has reached the limit of {MAX_PENDING_CSRS_PER_OWNER} pending CSRs: import their "
-                "certificates, or cancel unused CSRs with 'acme-manager certificate cancel-csr'"
+                "certificates, or cancel unused CSRs with 'acme-manager certificate cancel-csr CERTIFICATE'"
             )
         current = self._deps.state.certificates.get(key)
         if current is not None:  # if the clock went back, the current version would look like the answer

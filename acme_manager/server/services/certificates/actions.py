@@ -403,7 +403,9 @@ class CertificateService(CertificateReader):
         elif is_server_certificate(current):
             reason = "the server's configuration sets its issuer: change the configuration instead"
         elif not current.permits(CertificateAction.MOVE):
-            reason = "it is imported: switch to automatic renewal instead ('acme-manager certificate automate')"
+            reason = (
+                "it is imported: switch to automatic renewal instead ('acme-manager certificate automate CERTIFICATE')"
+            )
         elif self._deps.issuers.is_manual(issuer):
             reason = "that issuer is not a CA: import the next version instead"
         elif self._state.directives.get_requirements(current).move_to:

@@ -73,7 +73,7 @@ class InitialEntriesImporter:
             raise Conflict(
                 f"{self.path}, which init has written, can't be moved into storage: "
                 f"{describe_error_without_errno(error)}. Delete the file, and add any missing issuer on the Issuers "
-                "page"
+                "page (`acme-manager issuer create NAME --ca CA`)"
             ) from None
 
     async def _store(self, entries: IssuerSettingsRecord) -> None:
@@ -83,7 +83,7 @@ class InitialEntriesImporter:
         elif replace(before, revision="") != entries:
             _log.warning(
                 "the issuers and DNS credentials from init were discarded, because storage has its own. Add any "
-                "missing issuer on the Issuers page",
+                "missing issuer on the Issuers page (`acme-manager issuer create NAME --ca CA`)",
                 issuers=list(entries.issuers),
                 dns_credentials=list(entries.dns_credentials),
             )

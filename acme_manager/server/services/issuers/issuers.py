@@ -146,7 +146,7 @@ class IssuerRegistry:
         if any(identifier.wildcard for identifier in certificate.identifiers):
             raise InvalidRequest(
                 "a wildcard requires dns-01: set the certificate's dns_challenge (in the web UI: More options, "
-                "Challenge) to a provider that the DNS providers page shows as configured",
+                "Challenge) to a provider that the DNS providers page shows as configured (`acme-manager dns show`)",
                 "http_challenge",
             )
         return "", http

@@ -260,7 +260,7 @@ def _build_renewal_json(
     if not configured:
         reason = (
             f"issuer '{certificate.next_issuer}' is not configured, so the certificate is not renewed: add the "
-            "issuer on the Issuers page, or change the certificate's issuer"
+            "issuer on the Issuers page (`acme-manager issuer create NAME --ca CA`), or change the certificate's issuer"
         )
         view |= {"code": "no_issuer", "reason": reason}
     if requirements.new_key or (

@@ -45,7 +45,7 @@ class RevocationSigner:
         _log.error(
             "an earlier version of the certificate is being revoked for key compromise, but the current version has "
             "the same key. The CA was not asked to block the key, because that would also revoke the current version. "
-            "Replace the key now with 'acme-manager certificate replace-key'",
+            "Replace the key now with 'acme-manager certificate replace-key CERTIFICATE'",
             key=stored.certificate.key,
             alerted_as="leaked_key",
         )

@@ -13,6 +13,7 @@ import pytest
 
 import acme_manager
 from acme_manager.agent.cli.commands import AGENT
+from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.runbook import load_runbook_entries
@@ -21,7 +22,31 @@ from tests.support.admin_cli import parse_without_running
 
 PROGRAMS = {program.name: program for program in (SERVER, AGENT)}
 OTHER_PROGRAMS = {"systemctl", "journalctl", "timedatectl", "vault", "openssl", "./easyrsa"}
-PLACEHOLDER_VALUES = {"FILE": __file__, "TIME": "2026-01-01", "DURATION": "30d"}
+PLACEHOLDER_VALUES = {"FILE": __file__, "DIR": ".", "TIME": "2026-01-01", "DURATION": "30d"}
+COMPUTED = "COMPUTED"
+PROGRAM = "acme-manager(?:-server|-client)?"
+COMMAND_PATTERNS = [
+    re.compile(rf"`(?:sudo )?({PROGRAM} [^`]+)`"),
+    re.compile(rf"'(?:sudo )?({PROGRAM} [^']+)'"),
+    re.compile(rf'"(?:sudo )?({PROGRAM} [^"]+)"'),
+    # Without quotes. A colon follows the name of the command that reports a usage error.
+    re.compile(rf"(?:^|: |  |[Rr]un )(?:sudo )?({PROGRAM} (?![\w -]+: ).+?)(?:[.,;] |  |\.?$)", re.MULTILINE),
+]
+COMMAND_BUILDERS = {
+    "format_command": "acme-manager",
+    "_format_command": "acme-manager",
+    "format_certificate_command": "acme-manager certificate",
+}
+# Only a command's own test knows a computed subcommand or flag.
+COMPUTED_SYNTAX = re.compile(rf"^\S+ (alert |certificate |team )?{COMPUTED}|--{COMPUTED}")
+NOT_ADVICE = {
+    f"acme-manager invitation {COMPUTED}",  # the input of a hash
+    "acme-manager certificate request",  # named in a help text
+    "acme-manager-client service",  # these four are titles
+    "acme-manager-server join",
+    "acme-manager-server kubernetes-secret",
+    "acme-manager-server storage",
+}
 COMMAND_OR_PAGE = re.compile(r"`(acme-manager|systemctl|journalctl|vault )|[Tt]he [A-Z]\w+( \w+)? page")
 
 
@@ -32,6 +57,8 @@ def is_accepted(command: str) -> bool:
             parse_without_running(arguments)
         elif program not in OTHER_PROGRAMS:
             parse_command_line(PROGRAMS[program], arguments)
+    except click.exceptions.Exit:  # --help
+        return True
     except (click.UsageError, SystemExit):
         return False
     return True
@@ -41,16 +68,39 @@ def list_runbook_steps() -> list[AdviceStep]:
     return [step for entry in load_runbook_entries().values() for step in entry.alert_steps + entry.user_steps]
 
 
-def iter_commands_in_code(source: str) -> Iterator[str]:
-    """Yield the commands of steps, and the commands in backticks in messages."""
-    nodes = list(ast.walk(ast.parse(source)))
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    for node in nodes:
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == AdviceStep.__name__:
-            values = node.args[2:3] + [keyword.value for keyword in node.keywords if keyword.arg == "command"]
+def render_text(node: ast.AST) -> str:
+    """Return a string literal or an f-string, with a placeholder for each computed part."""
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(render_text, node.values))
+    if isinstance(node, ast.FormattedValue) and ast.unparse(node.value) == "SERVICE_COMMAND":
+        return SERVICE_COMMAND
+    return str(node.value) if isinstance(node, ast.Constant) else COMPUTED
+
+
+def iter_commands_in_code(node: ast.AST) -> Iterator[str]:
+    """Yield the commands of steps, of `format_command` and of messages, but not of docstrings."""
+    match node:
+        case ast.Expr(ast.Constant()) | ast.keyword("examples"):  # test_help.py parses the examples
+            return
+        case ast.Constant(str()) | ast.JoinedStr():
+            text = re.sub(r"\{\w*\}", COMPUTED, render_text(node))
+            text = re.sub(rf"(?<=[a-z]){COMPUTED}", "", text)  # a suffix with optional flags
+            for pattern in COMMAND_PATTERNS:
+                yield from pattern.findall(text)
+            for part in ast.iter_child_nodes(node):
+                if isinstance(part, ast.FormattedValue):
+                    yield from iter_commands_in_code(part)
+            return
+        case ast.Call(ast.Name("AdviceStep"), arguments, keywords):
+            values = arguments[2:3] + [keyword.value for keyword in keywords if keyword.arg == "command"]
             yield from (value.value for value in values if isinstance(value, ast.Constant))
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
-            yield from re.findall(r"`(acme-manager(?:-server|-client)? [^`]+)`", node.value)
+        case ast.Call(ast.Name(name), [ast.Constant(), *_] as arguments) if name in COMMAND_BUILDERS:
+            words = [render_text(argument) for argument in arguments]
+            if any(isinstance(argument, ast.Starred) for argument in arguments):  # any number of words
+                words.append("--help")
+            yield f"{COMMAND_BUILDERS[name]} {shlex.join(words)}"
+    for child in ast.iter_child_nodes(node):
+        yield from iter_commands_in_code(child)
 
 
 @pytest.mark.parametrize(
@@ -65,12 +115,15 @@ def test_commands_of_the_runbook_parse():
 
 
 @pytest.mark.exhaustive
-def test_commands_in_the_server_code_parse():
-    package = Path(acme_manager.__file__).parent
-    sources = [file.read_text() for folder in ("domain", "server") for file in (package / folder).rglob("*.py")]
-    commands = {command for source in sources if "acme-manager" in source for command in iter_commands_in_code(source)}
-    assert "acme-manager cluster show" in commands
-    assert [command for command in sorted(commands) if not is_accepted(command)] == []
+def test_commands_in_the_code_of_all_programs_parse():
+    commands = set()
+    for file in Path(acme_manager.__file__).parent.rglob("*.py"):
+        source = file.read_text()
+        if any(word in source for word in ("acme-manager", "SERVICE_COMMAND", *COMMAND_BUILDERS)):
+            commands.update(iter_commands_in_code(ast.parse(source)))
+    assert {"acme-manager cluster show", "acme-manager context show", *NOT_ADVICE} <= commands
+    checked = [command for command in sorted(commands - NOT_ADVICE) if not COMPUTED_SYNTAX.search(command)]
+    assert [command for command in checked if not is_accepted(command)] == []
 
 
 def test_commands_and_pages_are_fields_of_a_step():

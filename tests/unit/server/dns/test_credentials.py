@@ -91,7 +91,7 @@ def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
     credential_sets = by_name(make_credentials("corp", "example.com", owners=("team-*",)))
     with pytest.raises(DnsFailed, match=r"; did you mean 'example\.com'\?"):
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "team-web")
-    with pytest.raises(DnsFailed, match=r"on the DNS providers page$"):
+    with pytest.raises(DnsFailed, match=r"on the DNS providers page \(`acme-manager dns .*`\)$"):
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "alice")
 
 

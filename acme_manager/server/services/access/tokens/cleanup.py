@@ -75,7 +75,7 @@ class ExpiredTokenCleaner:
             if token.id not in self._logged_expired_ids:
                 _log.info(
                     "API token has expired and is refused from now on. If a client still uses the token, extend it "
-                    "with 'acme-manager token extend'",
+                    "with 'acme-manager token extend TOKEN'",
                     id=token.id,
                     username=token.username,
                     expired=token.expires,

@@ -86,7 +86,8 @@ class TokenLifetimePolicy:
             raise Conflict(
                 f"token '{token.id}' has expired, and this change would not extend it. An administrator can extend the "
                 f"token with 'acme-manager token extend {token.id}'. For a new secret, select Replace "
-                "on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
+                "on the Tokens page (`acme-manager token rotate TOKEN --duration DURATION`), or send PUT /api/v1/token "
+                "with a new 'duration'"
             )
 
     def apply_validity(

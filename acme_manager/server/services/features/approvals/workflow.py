@@ -177,7 +177,7 @@ class Approvals:
                 return request
         raise NotFound(
             "the approval request does not exist, or you may not see it. For the requests that you can access, see "
-            "the Approvals page or GET /api/v1/approvals"
+            "the Approvals page (`acme-manager approval list`) or GET /api/v1/approvals"
         )
 
     def collect_statuses(self, owner: str, request_ids: Iterable[str]) -> set[ApprovalStatus | None]:

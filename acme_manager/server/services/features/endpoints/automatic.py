@@ -99,7 +99,7 @@ class AutomaticEndpointUpdater:
         if plan.over_limit and not self.over_limit_count:
             _log.warning(
                 "some verified sites get no automatic endpoint, because a limit is reached. Add the important sites "
-                "with 'acme-manager endpoint add'",
+                "with 'acme-manager endpoint add ADDRESS'",
                 count=len(plan.over_limit),
             )
         self.over_limit_count = len(plan.over_limit)

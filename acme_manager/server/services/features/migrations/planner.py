@@ -79,7 +79,7 @@ class MigrationPlanner:
         if responder and any(name.wildcard for name in planned.identifiers):
             return (
                 "a wildcard needs DNS-01: add DNS credentials for the zones of the certificate's names on the DNS "
-                "providers page, or with 'acme-manager dns create'"
+                "providers page, or with 'acme-manager dns create NAME --provider PROVIDER --zone DOMAIN'"
             )
         return ""
 

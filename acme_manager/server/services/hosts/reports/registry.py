@@ -602,7 +602,10 @@ class HostReportRegistry:
         )
         oldest = min(candidates, key=attrgetter("at"), default=None)
         if oldest is None:
-            raise InvalidRequest(f"{reason}: remove hosts that no longer exist on the Hosts page", "host")
+            raise InvalidRequest(
+                f"{reason}: remove hosts that no longer exist on the Hosts page (`acme-manager host remove HOST`)",
+                "host",
+            )
         _log.warning(
             "the limit on the number of hosts or on the total size of their status reports was reached, so an "
             "offline host was removed from the list. On the Hosts page, remove hosts that no longer exist",

@@ -141,7 +141,8 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
         page = await send(alice, domain="*.example.com", challenge="http:kvring")
         assert page.wrong() == {
             "challenge": "a wildcard requires dns-01: set the certificate's dns_challenge (in the web UI: "
-            "More options, Challenge) to a provider that the DNS providers page shows as configured"
+            "More options, Challenge) to a provider that the DNS providers page shows as configured "
+            "(acme-manager dns show)"
         }
         page = await send(alice, issuer="")
         assert list(page.wrong()) == ["issuer"]

@@ -191,7 +191,8 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert "good installed · serving on :443" in arrivals
         assert "bad installed, but not served: a:443: connection refused Check that the web server" in arrivals
         assert "new agent installed, fetching the certificate" in arrivals
-        assert "on the Tokens page, and then replace the certificate's key" in arrivals
+        assert "revoke that host's token on the Tokens page" in arrivals
+        assert "and then replace the certificate's key" in arrivals
         assert "old outdated, fetching" in arrivals
         details = await admin.get("certificate?owner=alice&issuer=test&domain=example.com")
         tab = await admin.get(next(link["href"] for link in details.root.all("a") if link.text == "Add a host"))

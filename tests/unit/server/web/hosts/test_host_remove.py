@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from typing import Any
 
@@ -191,7 +192,7 @@ async def test_every_message_about_a_leaked_install_command_gives_the_same_steps
         assert LEAKED_INSTALL_COMMAND_ADVICE in " ".join(shlex.split(script, comments=True))
         cancellation = await api.client.delete(f"/api/v1/enrollments/{code.host_id}", headers=ADMIN)
         assert LEAKED_INSTALL_COMMAND_ADVICE in (await cancellation.get_json())["detail"]
-        with pytest.raises(Conflict, match=LEAKED_INSTALL_COMMAND_ADVICE):
+        with pytest.raises(Conflict, match=re.escape(LEAKED_INSTALL_COMMAND_ADVICE)):
             await api.services.access.invitations.cancel_invitation(code.host_id, "admin")
 
 

@@ -236,7 +236,8 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
         "'new' validates names with HTTP-01 (builtin) instead of DNS-01 (rfc2136): make sure"
         " that this works for www.example, mail.example, or set another challenge for 'new'",
         "'new' can't issue for *.example: a wildcard requires dns-01: set the certificate's dns_challenge"
-        " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured",
+        " (in the web UI: More options, Challenge) to a provider that the DNS providers page shows as configured"
+        " (`acme-manager dns show`)",
     ]
     assert (await against("bare", certificates))[0].startswith(
         "'bare' can't issue for www.example, *.example, mail.example: issuer 'bare' has no default challenge"
