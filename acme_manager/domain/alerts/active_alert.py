@@ -126,7 +126,7 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
         )
     detail = _merge_texts([problem.detail for problem in problems])
     if detail or first.steps:
-        alert = alert.with_advice(detail, first.steps)
+        alert = alert.with_advice(detail or alert.reason, first.steps)
     return replace(
         alert,
         severity=first.severity,

@@ -5,20 +5,22 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import force_setattr
 
-from acme_manager.domain.alerts.advice import Steps, build_text_steps, format_advice
+from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.alerts.runbook import build_runbook_link, select_steps
 
 
 class AdvisedRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Advice for a reader who may fix the cause. Set `steps`, or only `advice` if there is no action or command."""
+    """Advice for a reader who may fix the cause."""
 
     steps: Steps = ()
-    advice: str = ""  # always follows from `steps`, if there are any
+    advice: str = ""  # follows from `steps`; a field because the JSON of the web UI's pages includes it
     runbook_key: str = ""
 
     def __post_init__(self) -> None:
         if self.steps:
             force_setattr(self, "advice", format_advice(self.steps))
+        elif self.advice:
+            raise TypeError("set `steps` instead of `advice`")
 
     @property
     def runbook_link(self) -> str:
@@ -27,8 +29,7 @@ class AdvisedRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     def select_steps(self, *, is_admin: bool) -> Steps:
         """Return the steps for one reader."""
-        steps = self.steps or build_text_steps(self.advice)
-        return select_steps(self.runbook_key, is_admin=is_admin, specific_steps=steps)
+        return select_steps(self.runbook_key, is_admin=is_admin, specific_steps=self.steps)
 
     def render_advice(self, *, is_admin: bool) -> str:
         """Return the steps for one reader as a paragraph."""

@@ -115,7 +115,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     defining_files: DefiningFiles = NO_FILES  # for the steps that edit an issuer or DNS credentials
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice
-    steps: Steps = ()  # follow `detail`
+    steps: Steps = ()  # replace the runbook entry's advice, and follow `detail` or `reason`
 
     group: str = ""  # problems with the same group have the same code and fix, and share an alert and its silence
     facts: ProblemFacts | None = None  # the rule's evidence, for `describe` and for linking causes

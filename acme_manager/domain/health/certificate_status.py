@@ -21,6 +21,7 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition
+from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.health.status_labels import (
     DEPLOYED_LABEL,
     DEPLOYING_LABEL,
@@ -29,7 +30,6 @@ from acme_manager.domain.health.status_labels import (
     NOT_VERIFIED_LABEL,
     OUTDATED_ON_HOST_LABEL,
     REVOKED_ON_HOST_LABEL,
-    get_condition_label,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 

@@ -72,7 +72,14 @@ def evaluate_failed_request(
     if failed_at is None or not failed_at <= now < failed_at + FAILED_REQUEST_RETENTION:
         return None
     if attempt.outcome == "removed":
-        return _REMOVED_CONDITION
+        return CertificateCondition(
+            code=ConditionCode.REMOVED,
+            severity=Severity.WARN,
+            sentence="The certificate is missing from storage, but was not deleted through this server.",
+            remedy=ConditionRemedy.CHANGE,
+            steps=load_runbook_entries()["removed from storage"].steps,
+            runbook_key="removed from storage",
+        )
     runbook_key = _choose_runbook_key(attempt.runbook_key, attempt.cause)
     if attempt.outcome == "failed":
         sentence = f"The last request failed: {LEADER_LOG_HINT}"
@@ -142,7 +149,8 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
         ConditionCode.FINE,
     }
     if not inputs.has_acme_client and (is_unexplained or underlying.code is ConditionCode.DUE):
-        underlying = replace(underlying, advice=underlying.advice or _RENEW_NOW_ADVICE, remedy=ConditionRemedy.RENEW)
+        steps = underlying.steps or load_runbook_entries()["renewal needed"].steps
+        underlying = replace(underlying, steps=steps, remedy=ConditionRemedy.RENEW)
     expired = describe_expiry(inputs)
     sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
     if underlying.may_be_unused:
@@ -166,7 +174,7 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     renewal = inputs.renewal
     if not renewal.error:
         return None
-    steps = build_text_steps(_RENEW_NOW_ADVICE)
+    steps = load_runbook_entries()["renewal needed"].steps
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
         steps = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).steps
@@ -252,7 +260,7 @@ def _check_revoked_by_ca(inputs: ConditionInputs, now: datetime) -> CertificateC
         severity=Severity.BAD,
         sentence=sentence,
         remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
-        advice="Make the ACME client order a new certificate." if inputs.has_acme_client else _RENEW_NOW_ADVICE,
+        steps=load_runbook_entries()["revoked at client" if inputs.has_acme_client else "renewal needed"].steps,
         outage_at=revoked_at,
         is_outage=True,
     )
@@ -284,21 +292,18 @@ def _build_new_key_required_condition(
     code: ConditionCode, sentence: str, inputs: ConditionInputs
 ) -> CertificateCondition:
     remedy = ConditionRemedy.RENEW
-    steps = load_runbook_entries()["disclosed"].steps
+    runbook_key = "disclosed"
     if inputs.has_acme_client:
         remedy = ConditionRemedy.HOSTS
-        steps = build_text_steps(
-            "Make the ACME client order a new certificate with a new key, or delete the certificate if it is unused."
-        )
+        runbook_key = "disclosed client key"
     elif inputs.is_renewed_manually:
-        steps = build_text_steps(
-            "Choose Replace key, import a certificate for a new CSR, and revoke the old certificate at its CA."
-        )
+        runbook_key = "disclosed imported key"
     elif inputs.host_key:
         remedy = ConditionRemedy.CHANGE
-        steps = build_text_steps(_NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE)
+        runbook_key = "revoked host key" if inputs.revoked else "disclosed host key"
+    steps = load_runbook_entries()[runbook_key].steps
     return CertificateCondition(
-        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, steps=steps, runbook_key="disclosed"
+        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, steps=steps, runbook_key=runbook_key
     )
 
 
@@ -309,12 +314,10 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
     has_expired = now >= inputs.validity.end
     deadline = "now" if has_expired else f"by {format_utc_time(inputs.validity.end)}"
     sentence = f"The imported certificate must be renewed manually {deadline}."
-    steps = load_runbook_entries()["manual renewal"].steps
+    runbook_key = "import to revoke" if inputs.awaits_revocation else "manual renewal"
+    steps = load_runbook_entries()[runbook_key].steps
     if inputs.awaits_revocation:
         sentence = f"The imported certificate must be revoked manually ({plan.reason})."
-        steps = build_text_steps(
-            "Revoke the certificate at its CA, and delete the certificate here. Then import any replacement."
-        )
     elif plan.code == "forced":
         sentence = f"The imported certificate must be replaced manually ({plan.reason})."
         steps += build_text_steps("Revoke the old certificate at its CA.")
@@ -331,7 +334,7 @@ def _check_manual_renewal_due(inputs: ConditionInputs, now: datetime) -> Certifi
         severity=Severity.BAD if plan.code == "forced" else _compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         steps=steps,
-        runbook_key="manual renewal",
+        runbook_key=runbook_key,
         outage_at=inputs.validity.end,
         needs_replacement=plan.code == "forced",
     )
@@ -355,7 +358,7 @@ def _check_renewal_waiting(inputs: ConditionInputs, now: datetime) -> Certificat
             severity=Severity.WARN,
             sentence=sentence,
             remedy=ConditionRemedy.RENEW,
-            advice=_RENEW_NOW_ADVICE,
+            steps=load_runbook_entries()["renewal needed"].steps,
         )
     return None
 
@@ -375,14 +378,13 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
         )
     sentence = "The renewal window has passed, but the certificate has not been renewed."
     remedy = ConditionRemedy.RENEW
-    steps = _OVERDUE_STEPS
+    runbook_key = "client" if inputs.has_acme_client else "overdue"
+    steps = load_runbook_entries()[runbook_key].steps
     if inputs.has_acme_client:
         sentence = "The renewal window has passed, but the ACME client has not renewed the certificate."
         remedy = ConditionRemedy.HOSTS
-        steps = load_runbook_entries()["client"].steps
         if inputs.attempt is not None and inputs.attempt.error:
             steps += build_text_steps(append_error("The client's last order failed.", inputs.attempt.error))
-    runbook_key = "client" if inputs.has_acme_client else "late"
     is_uncertain = inputs.client_activity is ClientActivity.UNKNOWN and not inputs.has_evidence_of_use
     return CertificateCondition(
         code=ConditionCode.LATE,
@@ -458,9 +460,7 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"
     if condition is None or not is_failed_edit or inputs.has_acme_client:
         return condition
-    steps = build_text_steps(
-        "The edit was not applied. Edit the certificate again, or dismiss the alert to keep the current settings."
-    )
+    steps = load_runbook_entries()["failed edit"].steps
     return replace(condition, steps=steps + condition.steps if condition.runbook_key else steps)
 
 
@@ -468,18 +468,14 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
     if not inputs.hold_reason or inputs.is_renewed_manually:
         return None
     sentence = f"Automatic renewal is on hold: {inputs.hold_reason}."
-    steps = load_runbook_entries()["held"].steps
-    if inputs.has_acme_client and not inputs.awaits_revocation:  # the operation waits for the client
-        steps = build_text_steps(
-            "Make the ACME client renew now with a new key, for example with `certbot renew --force-renewal`."
-        )
+    runbook_key = "held for client" if inputs.has_acme_client and not inputs.awaits_revocation else "held"
     return CertificateCondition(
         code=ConditionCode.HELD,
         severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         remedy=ConditionRemedy.OPERATION,
-        steps=steps,
-        runbook_key="held",
+        steps=load_runbook_entries()[runbook_key].steps,
+        runbook_key=runbook_key,
     )
 
 
@@ -517,13 +513,13 @@ def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> Certificat
     if inputs.validity is not None:
         return None
     sentence = "The certificate's stored record has no readable expiry date, so it is not renewed automatically."
-    advice = "Renew the certificate manually once to repair the record."
     return CertificateCondition(
         code=ConditionCode.UNKNOWN,
         severity=Severity.WARN,
         sentence=sentence,
         remedy=ConditionRemedy.RENEW,
-        advice=advice,
+        steps=load_runbook_entries()["unknown expiry"].steps,
+        runbook_key="unknown expiry",
     )
 
 
@@ -572,7 +568,10 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
     if inputs.endpoint_evidence in _ENDPOINT_GAPS:
         gap, advice = _ENDPOINT_GAPS[inputs.endpoint_evidence]
         return CertificateCondition(
-            code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=f"{gap} {renewal_note}", advice=advice
+            code=ConditionCode.UNSEEN,
+            severity=Severity.QUIET,
+            sentence=f"{gap} {renewal_note}",
+            steps=build_text_steps(advice),
         )
     if inputs.has_acme_client:  # agents report only the certificates that they manage
         return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
@@ -581,11 +580,14 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
             code=ConditionCode.UNSEEN,
             severity=Severity.QUIET,
             sentence=f"The certificate was downloaded, and no handshake confirms that it is served. {renewal_note}",
-            advice="To verify the deployment, monitor the address that serves the certificate.",
+            steps=build_text_steps("To verify the deployment, monitor the address that serves the certificate."),
         )
     sentence = f"No agent currently confirms that the certificate is being served. {renewal_note}"
     return CertificateCondition(
-        code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
+        code=ConditionCode.UNSEEN,
+        severity=Severity.QUIET,
+        sentence=sentence,
+        steps=build_text_steps(_VERIFY_DEPLOYMENT_ADVICE),
     )
 
 
@@ -612,17 +614,6 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _build_healthy_condition,
 )
 
-_OVERDUE_STEPS: Steps = (
-    AdviceStep("Renew the certificate now."),
-    AdviceStep("Then look for a failing worker", "on the Cluster page", "acme-manager cluster show"),
-)
-_REMOVED_CONDITION = CertificateCondition(
-    code=ConditionCode.REMOVED,
-    severity=Severity.WARN,
-    sentence="The certificate is missing from storage, but was not deleted through this server.",
-    remedy=ConditionRemedy.CHANGE,
-    advice="If the certificate is still needed, restore its secret in Vault, or request the certificate again.",
-)
 _REMEDY_BY_CAUSE = {
     **dict.fromkeys(("caa", "dns", "credentials", "unknown_zone", "challenge"), ConditionRemedy.DNS),
     **dict.fromkeys(("rate_limit", "storage", "cluster"), ConditionRemedy.NONE),
@@ -651,14 +642,6 @@ _VERIFY_DEPLOYMENT_ADVICE = (
     "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "
     "in the agent's configuration to that address."
 )
-_NEW_KEY_AFTER_REVOCATION = (
-    "If an agent manages the key, it generates a new key at its next run. Otherwise, generate a new key on the host, "
-    "then edit the certificate and paste the new CSR."
-)
-_NEW_KEY_AFTER_EXPOSURE = (
-    "If an agent manages the key, choose Replace key. Otherwise, generate a new key on the host, then edit the "
-    "certificate, paste the new CSR, and choose to revoke the previous certificate."
-)
 UNRENEWABLE_SENTENCE = "The certificate can't be renewed with the current settings."
 EXPIRED_SENTENCE = "The certificate has expired."
 _UNUSED_SENTENCE = (
@@ -666,7 +649,6 @@ _UNUSED_SENTENCE = (
     "longer be in use."
 )
 _PAUSED_SENTENCE = "Automatic renewal is paused."
-_RENEW_NOW_ADVICE = "Renew the certificate now, or wait for the next automatic attempt."
 
 
 def _compute_blocked_renewal_severity(inputs: ConditionInputs, now: datetime) -> Severity:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
@@ -23,12 +24,9 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.health.condition_rules import describe_expiry
+from acme_manager.domain.health.condition_traits import CONDITION_TRAITS, get_condition_label
 from acme_manager.domain.health.health import HealthReason
-from acme_manager.domain.health.status_labels import (
-    KEY_EXPOSED_ON_HOST_LABEL,
-    UNTRUSTED_ON_HOST_LABEL,
-    get_condition_label,
-)
+from acme_manager.domain.health.status_labels import KEY_EXPOSED_ON_HOST_LABEL, UNTRUSTED_ON_HOST_LABEL
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
@@ -41,15 +39,6 @@ _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 _MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
 _PURCHASE_WARNING_SECONDS = 28 * SECONDS_PER_DAY
 
-_STUCK_RENEWAL_CODES = frozenset(
-    {
-        ConditionCode.FAILING,
-        ConditionCode.NO_ISSUER,
-        ConditionCode.UNRENEWABLE,
-        ConditionCode.HELD,
-        ConditionCode.PAUSED,
-    }
-)
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
 
@@ -117,11 +106,10 @@ def list_certificate_reasons(
     for condition in conditions:
         if not _affects_clients(condition, conditions):
             continue
-        lasts_until_expiry = condition.code in _STUCK_RENEWAL_CODES or condition.code is ConditionCode.LATE
+        lasts_until_expiry = CONDITION_TRAITS[condition.code].stops_renewals or condition.code is ConditionCode.LATE
         reason = HealthReason(
             code=condition.code,
             message=condition.sentence,
-            advice=condition.advice,
             steps=condition.steps,
             runbook_key=condition.runbook_key,
             outage_at=outage_at if lasts_until_expiry else condition.outage_at,
@@ -185,8 +173,8 @@ def _affects_clients(condition: CertificateCondition, conditions: Iterable[Certi
     """Return True for a problem, except for a failed edit, and for a delay that another condition explains."""
     if not condition.severity.needs_attention or condition.code is ConditionCode.REQUEST_FAILED:
         return False
-    return condition.code is not ConditionCode.LATE or all(
-        other.code not in _STUCK_RENEWAL_CODES for other in conditions
+    return condition.code is not ConditionCode.LATE or not any(
+        CONDITION_TRAITS[other.code].stops_renewals for other in conditions
     )
 
 
@@ -228,9 +216,10 @@ def compute_expiry_warning_time(begins: float, ends: float, *, is_managed: bool 
 
 def build_expiry_reason(expires_at: datetime, now: datetime, *, places: str, advice: str) -> HealthReason:
     """Return the reason for an unmanaged certificate after its warning time. `places` serve the certificate."""
+    steps = build_text_steps(advice)
     subject = f"The certificate at {places}" if places else "The certificate"
     if expires_at <= now:
         message = f"{subject} has expired."
-        return HealthReason(code=ConditionCode.EXPIRED, message=message, advice=advice, outage_at=expires_at)
+        return HealthReason(code=ConditionCode.EXPIRED, message=message, steps=steps, outage_at=expires_at)
     message = f"{subject} expires soon, and this server does not renew it."
-    return HealthReason(code=ReasonCode.EXPIRING, message=message, advice=advice, outage_at=expires_at)
+    return HealthReason(code=ReasonCode.EXPIRING, message=message, steps=steps, outage_at=expires_at)

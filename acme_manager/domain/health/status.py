@@ -13,14 +13,10 @@ from acme_manager.domain.health.condition import (
     ConditionCode,
     ConditionInputs,
 )
+from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
-from acme_manager.domain.health.status_labels import (
-    DEPLOYING_LABEL,
-    ISSUED_TO_CLIENT_LABEL,
-    NOT_VERIFIED_LABEL,
-    get_condition_label,
-)
+from acme_manager.domain.health.status_labels import DEPLOYING_LABEL, ISSUED_TO_CLIENT_LABEL, NOT_VERIFIED_LABEL
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
 

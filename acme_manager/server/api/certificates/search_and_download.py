@@ -26,9 +26,9 @@ from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
 from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.reasons import parse_reason_filter
-from acme_manager.domain.health.status_labels import get_condition_label
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial

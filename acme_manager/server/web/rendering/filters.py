@@ -30,8 +30,8 @@ from acme_manager.domain.certificates.titles import (
 )
 from acme_manager.domain.discovery.discovered import format_source
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_traits import CONDITION_TRAITS, get_condition_label
 from acme_manager.domain.health.status import describe_health
-from acme_manager.domain.health.status_labels import CONDITION_BADGES, get_condition_label
 from acme_manager.domain.orders.http_challenge import format_challenge
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -94,10 +94,10 @@ def count_conditions_by_label(
 ) -> Sequence[tuple[Sequence[ConditionCode], Severity, str, int]]:
     """Return the condition codes, severity, label and certificate count for each label, worst first."""
     codes_by_label: dict[str, list[ConditionCode]] = {}
-    for code, (_, label) in CONDITION_BADGES.items():
-        codes_by_label.setdefault(_TAB_LABELS.get(code, label), []).append(code)
+    for code, traits in CONDITION_TRAITS.items():
+        codes_by_label.setdefault(_TAB_LABELS.get(code, traits.label), []).append(code)
     return [
-        (codes, CONDITION_BADGES[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
+        (codes, CONDITION_TRAITS[codes[0]].severity, label, sum(map(counts.__getitem__, codes)))
         for label, codes in codes_by_label.items()
     ]
 

@@ -269,7 +269,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ if gt $value 1e9 }}No backup of ACME Manager has succeeded yet{{ else }}The last backup of ACME Manager is {{ $value | humanizeDuration }} old{{ end }}"
-          description: "The scheduled backup is overdue. Look for the cause on the host that runs the backup: `journalctl -u acme-manager-backup`. If you have turned the backup job off, remove the job on the Backups page."
+          description: "The scheduled backup is overdue. See the last backups and their errors on the Backups page. If a job makes the backups, look for the cause on the job's host: `journalctl -u acme-manager-backup`. If you have turned the backup job off, remove the job under Backups in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#there-is-no-recent-backup'
 
       # A failed notification is retried, first after 30 seconds, and later every hour.

@@ -47,49 +47,67 @@ FILES_THAT_CAUSE_ALERTS = (
     "integration/issuance/test_identity_scan.py",
     "integration/issuance/test_revocation_survives_restore.py",
 )
-UNTESTED = {
-    "two leaders": "storage lets only one leader write",
-    "chain": "it needs a CA that repairs its chain",
-    "revocation": "it resolves automatically",
-    "generated key": "it resolves automatically",
-    "revoked": "it resolves automatically",
-    **dict.fromkeys(
-        ("messages", "leaked_key", "manual_revocation", "undestroyed_keys", "leftover_txt_record", "reserved owner"),
-        "tests/unit/server/services/monitoring/notifications/test_lasting_alerts.py covers it",
-    ),
-    "unreadable …": "tests/unit/server/services/node_checks/test_file_expiry.py covers it",
-    "TLS files": "the tests in tests/unit/server/http_server/tls cover it",
-    "deploying after expiry": "it resolves automatically",
-    "missing chain": "test_health_agreement.py raises and ends this alert with the reports of a simulated agent",
-    "shared name": "tests/unit/server/web/certificates/test_shared_names.py covers it",
-    "hook failed": "tests/unit/server/services/monitoring/alerts/test_causes.py lists it below the alert of the plugin",
-    "overloaded": "it needs a machine without CPU time",
-    "config differs": "only Prometheus compares whole files",
-    "locked out": "nobody can open a page",
-    "login": "the tests of single sign-on cover it",
-    "login provider": "the tests of single sign-on cover it",
-    "offboarding": "tests/unit/server/access/test_offboarding.py follows the advice",
-    **dict.fromkeys(("backups off", "backup failed"), "tests/unit/server/services/backup/test_scheduler.py covers it"),
-    **dict.fromkeys(("no_issuer", "held"), "the tests of issuers and of bulk operations cover it"),
-    **dict.fromkeys(
-        ("failed rule", "renewal blocked"), "tests/unit/server/services/monitoring/alerts/rules/test_rules.py covers it"
-    ),
-    **dict.fromkeys(("insufficient limits", "download token"), "tests/unit/server/api/test_forecast.py covers it"),
-    **dict.fromkeys(("operation paused", "discovered"), "the tests of bulk operations and of discovery cover it"),
-    **dict.fromkeys(
-        ("outdated download", "outdated script", "unused by client", "revoked at endpoint", "chain at endpoint"),
-        "the tests in tests/unit/server/services/deployments follow the advice",
-    ),
-    "heartbeat": "tests/unit/server/services/monitoring/notifications/test_heartbeat.py covers it",
-    "renewal paused": "tests/unit/server/services/renewal/test_pause.py follows the advice",
-    "manual renewal": "tests/unit/server/services/features/imports/test_reminders.py follows the advice",
-    **dict.fromkeys(
-        ("expiring token", "host token expired", "host secret superseded", "refused agents"),
-        "tests/unit/server/services/monitoring/alerts/rules/test_token_expiry.py follows the advice",
-    ),
-    "host access revoked": "tests/unit/admin_cli/commands/hosts/test_key_replacement_outage.py follows the advice",
-    **dict.fromkeys(("part", "late", "outage", "issuer check", "not deployed"), "it refers to more specific entries"),
+TESTED_ELSEWHERE = {
+    "unit/admin_cli/commands/hosts/test_key_replacement_outage.py": ["host access revoked"],
+    "unit/domain/alerts/test_writing_rules.py": [
+        "held for client",
+        "import to revoke",
+        "disclosed imported key",
+        "revoked at client",
+    ],
+    "unit/domain/health/test_condition.py": ["overdue", "renewal needed", "unknown expiry", "disclosed host key"],
+    "unit/server/access/test_offboarding.py": ["offboarding"],
+    "unit/server/acme_server/test_revocation.py": ["disclosed client key", "revoked host key"],
+    "unit/server/api/test_forecast.py": ["insufficient limits", "download token"],
+    "unit/server/http_server/tls": ["TLS files"],
+    "unit/server/services/backup/test_scheduler.py": ["backups off", "backup failed"],
+    "unit/server/services/deployments": [
+        "outdated download",
+        "outdated script",
+        "unused by client",
+        "revoked at endpoint",
+        "chain at endpoint",
+    ],
+    "unit/server/services/features/discovery/test_inventory.py": ["discovered"],
+    "unit/server/services/features/imports/test_reminders.py": ["manual renewal"],
+    "unit/server/services/monitoring/alerts/health/test_health_agreement.py": ["missing chain"],
+    "unit/server/services/monitoring/alerts/rules/test_rules.py": ["failed rule", "renewal blocked"],
+    "unit/server/services/monitoring/alerts/rules/test_token_expiry.py": [
+        "expiring token",
+        "host token expired",
+        "host secret superseded",
+        "refused agents",
+    ],
+    "unit/server/services/monitoring/alerts/test_alerts.py": ["operation paused"],
+    "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed"],
+    "unit/server/services/monitoring/catalogue/test_catalogue.py": ["no_issuer", "held"],
+    "unit/server/services/monitoring/notifications/test_heartbeat.py": ["heartbeat"],
+    "unit/server/services/monitoring/notifications/test_lasting_alerts.py": [
+        "messages",
+        "leaked_key",
+        "manual_revocation",
+        "undestroyed_keys",
+        "leftover_txt_record",
+        "reserved owner",
+    ],
+    "unit/server/services/node_checks/test_file_expiry.py": ["unreadable …"],
+    "unit/server/services/renewal/test_pause.py": ["renewal paused"],
+    "unit/server/web/access/test_login_oidc.py": ["login", "login provider"],
+    "unit/server/web/certificates/test_failed_edit.py": ["failed edit"],
+    "unit/server/web/certificates/test_shared_names.py": ["shared name"],
+    "unit/server/web/overview/test_dashboard.py": ["removed from storage"],
 }
+"""The keys that other files or folders test, usually without naming the key."""
+UNTESTED = {
+    "storage lets only one leader write": ["two leaders"],
+    "it needs a CA that repairs its chain": ["chain"],
+    "it resolves automatically": ["revocation", "generated key", "revoked", "deploying after expiry"],
+    "it needs a machine without CPU time": ["overloaded"],
+    "only Prometheus compares whole files": ["config differs"],
+    "nobody can open a page": ["locked out"],
+    "it refers to more specific entries": ["part", "late", "outage", "issuer check", "not deployed"],
+}
+"""The keys without a test, by reason."""
 
 
 @pytest.mark.parametrize("path", GENERATED)
@@ -166,8 +184,14 @@ def test_every_entry_is_tested_or_excused():
     code = "".join((ROOT / "tests" / file).read_text() for file in FILES_THAT_CAUSE_ALERTS)
     tested = set(re.findall(r'"([^"\n]+)"', code))
     tested |= {f"{key.partition(' ')[0]} …" for key in tested}
-    assert UNTESTED.keys() <= load_runbook_entries().keys()
-    assert load_runbook_entries().keys() - UNTESTED.keys() <= tested
+    listed = {key for keys in (*TESTED_ELSEWHERE.values(), *UNTESTED.values()) for key in keys}
+    assert listed <= load_runbook_entries().keys()
+    assert load_runbook_entries().keys() - listed <= tested
+
+
+def test_every_claimed_test_exists():
+    assert [path for path in TESTED_ELSEWHERE if not (ROOT / "tests" / path).exists()] == []
+    assert [reason for reason in UNTESTED if "test" in reason] == [], "name the file in TESTED_ELSEWHERE"
 
 
 def test_every_key_in_the_code_has_an_entry():

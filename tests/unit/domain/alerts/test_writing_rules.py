@@ -47,6 +47,10 @@ def iter_inputs() -> Iterator[ConditionInputs]:
     yield replace(base, attempt=IssuanceAttempt(outcome="running", began=ISSUED))
     for flag in ("revoked", "disclosed", "has_revoked_serial", "is_renewed_manually", "has_acme_client"):
         yield replace(base, **{flag: True})
+    for custody in ("is_renewed_manually", "has_acme_client", "host_key"):
+        yield replace(base, hold_reason="operation 7 replaces it", **{custody: True})
+        for flag in ("revoked", "disclosed", "has_revoked_serial", "awaits_revocation"):
+            yield replace(base, **{custody: True, flag: True})
     for setting in BlockingSetting:
         yield replace(base, blocker=SettingsBlocker(setting, RAW_ERROR))
     for status in HostDeploymentStatus:
@@ -69,6 +73,19 @@ def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditio
     texts = {text for entry in load_runbook_entries().values() for text in (entry.title, entry.summary)}
     texts |= {explain_condition(condition, is_admin=True).cause for condition in conditions}
     assert [text for text in texts if SETTING_NAME.search(text) or text.count(": ") > 1] == []
+
+
+def test_condition_has_the_steps_of_the_entry_that_it_links_to(conditions):
+    for condition in conditions:
+        assert condition.advice == format_advice(condition.steps)
+        if condition.runbook_key:
+            assert set(load_runbook_entries()[condition.runbook_key].steps) <= set(condition.steps), condition
+
+
+@pytest.mark.parametrize("custody", ["is_renewed_manually", "host_key"])
+def test_leaked_key_that_a_renewal_cannot_replace_has_its_own_command(custody):
+    condition = evaluate_condition(ConditionInputs(validity=VALIDITY, disclosed=True, **{custody: True}), ISSUED)
+    assert condition.steps[0].command == "acme-manager certificate replace-key CERTIFICATE"
 
 
 def test_raw_error_is_kept_whole_in_the_details(conditions):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from acme_manager.domain.health import condition_rules
 from acme_manager.domain.health.condition import ConditionCode, ConditionInputs
+from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.server.services.monitoring.catalogue import catalogue
 
@@ -38,6 +39,17 @@ def test_catalogue_sets_every_condition_input():
     [constructor_call] = (call for call in calls if ast.unparse(call.func) == ConditionInputs.__name__)
     arguments = {keyword.arg for keyword in constructor_call.keywords}
     assert arguments == set(ConditionInputs.__struct_fields__), "set the field in collect_condition_facts"
+
+
+def test_every_condition_has_traits():
+    assert list(CONDITION_TRAITS) == list(ConditionCode), "add a row to CONDITION_TRAITS, in the order of urgency"
+
+
+def test_condition_that_stops_renewals_has_the_renewal_key_unless_released_otherwise():
+    stopping = {code for code, traits in CONDITION_TRAITS.items() if traits.stops_renewals}
+    with_renewal_key = {code for code, traits in CONDITION_TRAITS.items() if traits.has_renewal_key}
+    assert stopping - with_renewal_key == {ConditionCode.HELD, ConditionCode.NO_ISSUER}, "set has_renewal_key"
+    assert with_renewal_key - stopping == {ConditionCode.EXPIRED, ConditionCode.LATE, ConditionCode.WAITING}
 
 
 def test_every_reason_has_a_label():

@@ -304,7 +304,7 @@ def test_condition_sentence_describes_state(changes: dict[str, Any], now: dateti
 
 
 def test_disclosed_host_key_advice_suggests_revocation_only_if_not_revoked() -> None:
-    for revoked, advice in ((False, "and choose to revoke the previous"), (True, "paste the new CSR.")):
+    for revoked, advice in ((False, "and choose to revoke the previous"), (True, "submit the new CSR with")):
         assert (
             advice in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
         )

@@ -21,6 +21,7 @@ from acme_manager.common.errors import CertificateNotFound, DnsFailed, InvalidRe
 from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
@@ -143,7 +144,7 @@ class TlsaMonitor:
         yield HealthReason(
             code=ReasonCode.DANE_MISMATCH,
             message=format_as_sentence(alert.title),
-            advice=alert.detail,
+            steps=build_text_steps(alert.reason) + alert.steps,
             runbook_key=alert.runbook_key,
             is_outage=alert.severity is Severity.BAD,
             alert_key=alert.key,

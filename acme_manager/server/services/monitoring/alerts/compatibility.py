@@ -17,6 +17,7 @@ from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase, issuer_wide_cause
 
@@ -29,16 +30,6 @@ _KINDS_FROM_LEAST_TO_WORST = (
     ConditionCode.KEY_DISCLOSED,
     ConditionCode.UNTRUSTED,
     ConditionCode.REVOKED,
-)
-_RENEWAL_CODES = frozenset(
-    {
-        ConditionCode.EXPIRED,
-        ConditionCode.FAILING,
-        ConditionCode.LATE,
-        ConditionCode.WAITING,
-        ConditionCode.UNRENEWABLE,
-        ConditionCode.PAUSED,
-    }
 )
 
 _SEPARATELY_NOTIFIED_KINDS = frozenset(
@@ -88,7 +79,7 @@ def _get_problem_kind(condition: CertificateCondition) -> str:
     """Return the kind of a problem, which stays the same from the first failed renewal to the expiry."""
     if condition.needs_replacement:
         return _REPLACEMENT_KIND
-    return _RENEWAL_KIND if condition.code in _RENEWAL_CODES else condition.code
+    return _RENEWAL_KIND if CONDITION_TRAITS[condition.code].has_renewal_key else condition.code
 
 
 def build_host_problem_key(facts: HostFacts) -> str:

@@ -66,8 +66,10 @@ DNS_CREDENTIALS_ALERT_PREFIX = "failed DNS credentials "
 NO_LEADER_ALERT_KEY = "leader"
 _READ_ONLY_MESSAGE = "Without a leader, certificates can be downloaded, but not requested, renewed or changed."
 _ISSUANCE = Subject(visibility=Visibility.EVERYONE)
-_WITHOUT_LEADER = Blockage(explains=Symptoms(causes=("cluster",), runbook_keys=("late",)), stops_crls=True)
-_WITHOUT_STORAGE = Blockage(explains=Symptoms(causes=("storage", "cluster"), runbook_keys=("late",)), stops_crls=True)
+_WITHOUT_LEADER = Blockage(explains=Symptoms(causes=("cluster",), runbook_keys=("overdue",)), stops_crls=True)
+_WITHOUT_STORAGE = Blockage(
+    explains=Symptoms(causes=("storage", "cluster"), runbook_keys=("overdue",)), stops_crls=True
+)
 _CA_CERTIFICATE_FAILURES = Symptoms(causes=(PRIVATE_CA, "wrong_certificate", "order_held"))
 # The runbook entries of failures to write a TXT record. The CA's lookups and DNSSEC fail for other reasons.
 _DNS_WRITE_FAILURES = ("credentials", "unknown_zone", "dns", "DNS provider unavailable", "TSIG response", "TSIG clock")
@@ -391,7 +393,7 @@ def find_failing_workers(context: SystemAlertContext) -> Iterator[Problem]:
                 since=run.succeeded if run.error else run.ended,
                 fix=Fix("cluster"),
                 group=f"workers {shared_cause}" if shared_cause else "",
-                blocks=(Blockage(explains=Symptoms(runbook_keys=("late",))),) if run.worker == "renewal" else (),
+                blocks=(Blockage(explains=Symptoms(runbook_keys=("overdue",))),) if run.worker == "renewal" else (),
                 notified_as=key,
                 facts=run,
                 describe=_describe_workers,

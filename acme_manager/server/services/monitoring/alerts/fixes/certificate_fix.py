@@ -33,7 +33,7 @@ from acme_manager.server.services.monitoring.alerts.system import SystemAlertCon
 
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
-_FAILED_RENEWAL_CODES = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
+_CODES_WITH_RENEWAL_ERROR = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
 _IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
 # These conditions outrank UNRENEWABLE, and so don't say whether the settings allow a renewal.
 _REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED, ConditionCode.UNTRUSTED})
@@ -75,7 +75,7 @@ class CertificateFixes:
         if explain_why_not_repeatable(case, self._attempts):
             return False
         failed_at = None
-        if condition.code in _FAILED_RENEWAL_CODES:
+        if condition.code in _CODES_WITH_RENEWAL_ERROR:
             failed_at = self._cluster_state.get_renewal_state(case.about).noted_at
         elif condition.code is not ConditionCode.REQUEST_FAILED:
             return False

@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
-from acme_manager.domain.health.status_labels import get_condition_label
+from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.orders.causes import FailureRecovery
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list

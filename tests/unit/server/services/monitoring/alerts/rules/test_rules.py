@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.problem import Blockage, Problem, Symptoms
 from acme_manager.domain.alerts.visibility import Reader, Subject, can_see
 from acme_manager.domain.cluster import formats
@@ -263,6 +264,11 @@ async def test_unsupported_blockage_is_refused(monkeypatch):
         ):
             found[:] = [replace(PROBLEM, subject=subject, blocks=(Blockage(explains=Symptoms(), **fields),))]
             assert "Alerts about tests may be missing" in str(await site.call("GET", "alerts"))
+
+
+def test_problem_with_its_own_steps_keeps_its_reason():
+    problem = replace(PROBLEM, reason="The disk is full", steps=(AdviceStep("Free some space."),))
+    assert describe_from_runbook([problem], Reader()).detail == "The disk is full. Free some space."
 
 
 async def test_text_that_tries_to_control_notifications_is_refused(monkeypatch):
