@@ -54,7 +54,7 @@ def find_server_user(state_folder: Path, *, has_service: bool) -> ServerUser:
 
 
 def name_backup_folder(path: str) -> Path:
-    """Return the server's own folder below a path, so that its retention never deletes anybody else's backups."""
+    """Return the server's own folder below a path, so that the path itself keeps its owner and mode."""
     folder = Path(os.path.normpath(Path(path).absolute()))
     return folder if folder.name == _SUBFOLDER_NAME else folder / _SUBFOLDER_NAME
 

@@ -177,10 +177,15 @@ def _print_dry_run(new_backup: BackupFile, policy: RetentionPolicy | None) -> No
     print(DRY_RUN_SUMMARY, file=stream)
 
 
+def _list_command_backups(directory: Path) -> Sequence[BackupFile]:
+    """Return a directory's backups without the server's daily backups, which have their own retention."""
+    return [backup for backup in list_backups(directory) if not backup.is_made_by_server()]
+
+
 def _list_files_to_delete(new_backup: BackupFile, policy: RetentionPolicy, *, is_written: bool) -> Sequence[Path]:
     directory = new_backup.path.parent
     with use_invoker_privileges():
-        expired_backups = policy.select_expired(list_backups(directory), new_backup, is_written=is_written)
+        expired_backups = policy.select_expired(_list_command_backups(directory), new_backup, is_written=is_written)
         return [*(backup.path for backup in expired_backups), *list_abandoned_files(directory, new_backup.made)]
 
 
@@ -200,7 +205,7 @@ def _delete_files(files: Sequence[Path]) -> None:
 def _print_kept_backups(new_backup: BackupFile, policy: RetentionPolicy) -> None:
     """Name the backups that retention never deletes, so that they don't stay unnoticed."""
     with use_invoker_privileges():
-        backups = list_backups(new_backup.path.parent)
+        backups = _list_command_backups(new_backup.path.parent)
     for backup in backups:
         if policy.covers(backup, new_backup) and backup.is_dated_after(new_backup.made):
             print(

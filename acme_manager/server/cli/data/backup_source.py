@@ -29,6 +29,7 @@ from acme_manager.server.services.backup.directory import (
     describe_cluster_backups,
     group_by_cluster,
     list_backups,
+    select_newest_backup,
 )
 from acme_manager.server.services.backup.encryption import (
     BackupKeyMismatch,
@@ -105,12 +106,16 @@ def _explain_rejection(error: BackupInvalid, path: Path, keys: BackupKeys) -> st
 
 
 def _select_newest(backups: Sequence[BackupFile]) -> Path:
-    """Return the newest of the sorted backups. A backup that is dated in the future is only the last resort."""
+    """Return the newest backup, and warn of skipped files. A backup dated in the future is only the last resort."""
     now = SystemClock().now()
-    past_backups = [backup for backup in backups if not backup.is_dated_after(now)]
-    newest = (past_backups or backups)[-1]
+    with use_invoker_privileges():
+        backups_with_content = [backup for backup in backups if backup.has_content()]
+        newest = select_newest_backup(backups, now) or max(backups_with_content or backups)
     for backup in backups:
-        if backup.is_dated_after(now):
+        if backup not in backups_with_content:
+            if backup > newest:
+                print(f"Warning: {backup.path} is empty, and was skipped.", file=sys.stderr)
+        elif backup.is_dated_after(now):
             outcome = "is used only because no backup has a plausible date"
             if backup != newest:
                 outcome = "was skipped. To restore that backup, specify its file in place of the directory"

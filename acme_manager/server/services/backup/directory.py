@@ -3,6 +3,10 @@
 A server can't decrypt its backups, so the file name carries the cluster's ID, which is the ID in the storage identity.
 A restore creates a new ID. A restored cluster therefore never deletes the backups of its predecessor: the predecessor
 may still be running, or the administrator may have restored the wrong backup.
+
+The server and the command `backup` may write to the same directory, and each applies its retention only to its own
+backups. The server puts an empty marker file beside each of its backups. The marker is not part of the backup's name,
+because earlier releases must still find the backup after a rollback.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ _CLUSTER_ID = re.compile(r"[0-9a-f]{16}")
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _FILE_NAME = re.compile(rf"acme-manager-(?P<time>\d{{8}}T\d{{6}}Z)(-(?P<cluster>{_CLUSTER_ID.pattern}))?\.age")
 _PARTIAL_FILE_NAME = re.compile(r"\.acme-manager-\d{8}T\d{6}Z.*\.new")
+_MARKER_SUFFIX = ".by-server"
 _ABANDONED_FILE_AGE = timedelta(days=1)
 
 
@@ -33,6 +38,19 @@ class BackupFile(msgspec.Struct, frozen=True, order=True):
     made: datetime
     cluster: str
     path: Path
+
+    @property
+    def _marker(self) -> Path:
+        return self.path.with_name(f".{self.path.name}{_MARKER_SUFFIX}")
+
+    def mark_as_made_by_server(self) -> None:
+        """Subject a completely written backup to the server's retention. Raises OSError."""
+        with suppress(FileExistsError):
+            self._marker.touch(mode=0o600, exist_ok=False)  # exclusive creation follows no symbolic link
+
+    def is_made_by_server(self) -> bool:
+        """Return False for a manual backup, a job's backup, or a backup of an earlier release. Raises OSError."""
+        return self._marker.exists()
 
     def has_content(self) -> bool:
         """Return False if the file is empty, for example after a failed copy, or is gone. Raises OSError."""
@@ -116,6 +134,19 @@ def list_backups(directory: Path) -> Sequence[BackupFile]:
     """Return the backups in a directory, oldest first. Raises OSError."""
     backups = map(parse_backup_name, directory.iterdir())
     return sorted(backup for backup in backups if backup is not None and backup.path.is_file())
+
+
+def select_newest_backup(backups: Iterable[BackupFile], now: datetime) -> BackupFile | None:
+    """Return the newest backup that is neither empty nor dated in the future. Raises OSError."""
+    return max((backup for backup in backups if not backup.is_dated_after(now) and backup.has_content()), default=None)
+
+
+def delete_unused_markers(directory: Path) -> None:
+    """Delete the markers of the server's backups that no longer exist. Raises OSError."""
+    for marker in directory.glob(f".acme-manager-*{_MARKER_SUFFIX}"):
+        backup_name = marker.name.removeprefix(".").removesuffix(_MARKER_SUFFIX)
+        if not (directory / backup_name).exists():
+            marker.unlink(missing_ok=True)
 
 
 def list_abandoned_files(directory: Path, now: datetime) -> Sequence[Path]:

@@ -9,27 +9,34 @@ from datetime import datetime
 from pathlib import Path
 
 from acme_manager.common.util.files import fsync_folder
-from acme_manager.server.services.backup.directory import BackupFile, list_abandoned_files, list_backups
+from acme_manager.server.services.backup.directory import (
+    BackupFile,
+    delete_unused_markers,
+    list_abandoned_files,
+    list_backups,
+    select_newest_backup,
+)
 
 KEPT_DAYS = 7
 _MIN_FREE_BYTES = 200 << 20  # embedded storage shares the disk, and needs 144 MB to keep its reserve
 
 
 def find_newest_backup(folder: Path, cluster: str, now: datetime) -> BackupFile | None:
-    """Return a cluster's newest backup that is neither empty nor dated in the future."""
-    for backup in reversed(list_backups(folder) if folder.is_dir() else ()):
-        if backup.cluster == cluster and not backup.is_dated_after(now) and backup.has_content():
-            return backup
-    return None
+    """Return the newest usable backup that a cluster's servers have written to a folder."""
+    return select_newest_backup(_list_own_backups(folder, cluster), now) if folder.is_dir() else None
+
+
+def _list_own_backups(folder: Path, cluster: str) -> list[BackupFile]:
+    return [backup for backup in list_backups(folder) if backup.cluster == cluster and backup.is_made_by_server()]
 
 
 def delete_surplus_backups(newest: BackupFile, now: datetime, kept_days: int) -> None:
-    """Keep the last backup of each of the latest days that have backups, and delete the cluster's other backups.
+    """Keep the last backup of each of the latest days that have backups, and delete the server's other backups.
 
     Age does not count, so a wrong clock can't empty the folder, and many backups on one day displace no earlier day.
     Backups that are dated in the future have an allowance of their own, because this host's clock may be wrong.
     """
-    backups = [backup for backup in list_backups(newest.path.parent) if backup.cluster == newest.cluster]
+    backups = _list_own_backups(newest.path.parent, newest.cluster)
     kept_backups = {newest}
     for is_in_future in (False, True):
         last_by_day = {
@@ -41,6 +48,7 @@ def delete_surplus_backups(newest: BackupFile, now: datetime, kept_days: int) ->
     for backup in backups:
         if backup not in kept_backups:
             backup.path.unlink(missing_ok=True)
+    delete_unused_markers(newest.path.parent)
 
 
 def prepare_local_folder(folder: Path) -> None:
@@ -76,6 +84,7 @@ def copy_to_mounted_folder(backup: BackupFile, folder: Path, now: datetime) -> B
             abandoned_file.unlink(missing_ok=True)
         newest = BackupFile(backup.made, backup.cluster, folder / backup.path.name)
         _copy_atomically(backup.path, newest.path)
+        newest.mark_as_made_by_server()
     delete_surplus_backups(newest, now, KEPT_DAYS)
     return newest
 

@@ -124,5 +124,6 @@ class LocalBackups:
             subject=Ref(kind=ObjectKind.FILE, name=str(backup.path)),
             detail=f"for {describe_recipients(config.backup.recipients)}",
         )
+        await trio.to_thread.run_sync(backup.mark_as_made_by_server)
         await trio.to_thread.run_sync(folders.delete_surplus_backups, backup, backup.made, kept_days)
         return backup

@@ -11,6 +11,7 @@ import pytest
 
 from acme_manager.common.errors import BackupInvalid, ConfigInvalid
 from acme_manager.server.cli.data import backup
+from acme_manager.server.services.backup.directory import name_new_backup
 from tests.unit.server.cli.data.backup_commands import CERTIFICATE, VAULT, Commands, create_storage
 
 
@@ -89,6 +90,28 @@ async def test_backups_from_the_future_displace_nothing_and_are_reported(command
     restored = await commands.restore(commands.directory)
     assert (await restored.get(CERTIFICATE)).value == {"cert": "day 2"}
     assert capsys.readouterr().err.count("was skipped") == 2
+
+
+async def test_restore_skips_an_empty_newest_file_with_a_warning(commands, capsys):
+    await commands.back_up(create_storage("a" * 16, "yesterday"))
+    commands.now += timedelta(days=1)
+    empty_file = name_new_backup(commands.directory, commands.now, "a" * 16).path
+    empty_file.touch()
+    restored = await commands.restore(commands.directory)
+    assert (await restored.get(CERTIFICATE)).value == {"cert": "yesterday"}
+    assert f"{empty_file} is empty" in capsys.readouterr().err
+
+
+async def test_retention_neither_counts_nor_deletes_the_daily_backups_of_the_server(commands):
+    for _ in range(3):
+        commands.now += timedelta(days=1)
+        daily_backup = name_new_backup(commands.directory, commands.now - timedelta(hours=1), "a" * 16)
+        daily_backup.path.write_text("daily")
+        daily_backup.mark_as_made_by_server()
+        await commands.back_up(create_storage("a" * 16), backup_keep=2)
+    contents = [file.read_bytes() for file in commands.list_files() if file.suffix == ".age"]
+    assert len(contents) == 5
+    assert contents.count(b"daily") == 3
 
 
 async def test_refusal_shows_which_cluster_has_the_data(commands):

@@ -142,17 +142,41 @@ def test_retention_is_bounded_and_keeps_a_week_with_any_clock(tmp_path, seed):
     now = harness.NOW
     foreign = name_new_backup(tmp_path, now, "f" * 16)
     foreign.path.write_text("backup")
+    foreign.mark_as_made_by_server()
     days = set()
     for _ in range(80):
         now += rng.choice([timedelta(hours=1), timedelta(hours=1), DAY, DAY, 900 * DAY, -700 * DAY])
         days.add(now.date())
         backup = name_new_backup(tmp_path, now, CLUSTER)
         backup.path.write_text("backup")
+        backup.mark_as_made_by_server()
         folders.delete_surplus_backups(backup, now, 7)
         kept = list_backups(tmp_path)
         assert {backup, foreign} <= set(kept)
         assert len(kept) <= 16
         assert len({file.made.date() for file in kept if file != foreign}) >= min(7, len(days))
+
+
+async def test_backups_of_a_job_are_neither_deleted_nor_taken_for_daily_backups(open_node, tmp_path, monkeypatch):
+    monkeypatch.setattr(folders, "require_mounted", lambda _folder, _state_folder: None)
+    share = tmp_path / "share"
+    share.mkdir()
+    async with open_node() as node:
+        [first] = await node.run_after()
+        job_backups = {
+            name_new_backup(folder, first.made + timedelta(days=day, seconds=1), first.cluster)
+            for folder in (share, node.local.folder)
+            for day in range(-10, 10)
+        }
+        for backup in job_backups:
+            backup.path.write_text("backup")
+        node.configure(folders=(share,))
+        for _ in range(8):
+            await node.run_after(DAY)
+        assert all(backup.has_content() for backup in job_backups)
+        for folder in (share, node.local.folder):
+            assert len(set(list_backups(folder)) - job_backups) == 7
+            assert len(list(folder.glob(".*.by-server"))) == 7
 
 
 async def test_own_recipient_excludes_the_storage_secret_at_once(open_node):
