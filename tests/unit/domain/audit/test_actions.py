@@ -12,7 +12,30 @@ import pytest
 import acme_manager
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.entries import AuditRecord
+from acme_manager.domain.audit.subjects import build_requested_subject
 from acme_manager.domain.audit.text import format_audit_title
+from acme_manager.domain.refs import ObjectKind
+
+# These groups have no single kind of object, or their refused requests were released with the kind `request-target`.
+GROUPS_WITHOUT_KIND = {
+    "access",
+    "acme_order",
+    "api_key",
+    "approval",
+    "audit",
+    "backup",
+    "checklist",
+    "config",
+    "dns",
+    "finding",
+    "login",
+    "logout",
+    "notification",
+    "problem",
+    "ring",
+    "storage",
+    "user",
+}
 
 _ACTION = re.compile(r"[a-z_]+\.[a-z_]+|login|logout")
 _CARRIER = re.compile(r"action$|audit|record|runs_on_leader|form_handler|^run$", re.IGNORECASE)
@@ -61,3 +84,12 @@ def test_title_of_a_refused_action_never_says_that_it_happened() -> None:
     assert [title for title in titles.values() if not title.startswith(("Tried to ", "Failed to "))] == []
     assert titles["team.change"] == "Tried to create or edit a team"
     assert format_audit_title(AuditRecord(at=0, actor="", action="token.revoke", status=200)) == "Revoked a token"
+
+
+def test_every_group_of_actions_has_an_object_kind_for_refused_requests() -> None:
+    groups_without_kind = {
+        action.partition(".")[0]
+        for action in AUDIT_ACTIONS
+        if build_requested_subject(action, "name").kind is ObjectKind.REQUEST_TARGET
+    }
+    assert groups_without_kind == GROUPS_WITHOUT_KIND, "add the group to domain/audit/subjects.py"
