@@ -109,13 +109,14 @@ def limited_list_field(max_bytes: int, max_elements: int) -> Any:
 
 
 def get_field_size_limits(request_class: type[attrs.AttrsInstance]) -> Mapping[str, FieldSizeLimit]:
-    """Return the limits of a request's fields."""
-    default_limits: Mapping[Any, FieldSizeLimit] = {
-        "": FieldSizeLimit(),
-        (): FieldSizeLimit(MAX_LIST_BYTES, MAX_LIST_ELEMENTS),
-    }
-    fields = [field for field in attrs.fields(request_class) if field.default in ("", ())]
-    return {field.name: field.metadata.get(_SIZE_LIMIT_KEY, default_limits[field.default]) for field in fields}
+    """Return the limits of a request's optional texts and lists, including those whose default is None."""
+    limits = {}
+    for field in attrs.fields(request_class):
+        if field.default == "" or field.type == "str | None":
+            limits[field.name] = field.metadata.get(_SIZE_LIMIT_KEY, FieldSizeLimit())
+        elif field.default == () or field.type == "tuple[str, ...] | None":
+            limits[field.name] = field.metadata.get(_SIZE_LIMIT_KEY, FieldSizeLimit(MAX_LIST_BYTES, MAX_LIST_ELEMENTS))
+    return limits
 
 
 def validate_field_sizes(request: attrs.AttrsInstance, stored: object = None) -> None:

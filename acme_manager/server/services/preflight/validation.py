@@ -47,7 +47,6 @@ from acme_manager.domain.limits.sizes import (
     MAX_CERTIFICATE_KEY_BYTES,
     MAX_CSR_BYTES,
     MAX_NAMES_BYTES,
-    MAX_TEXT_BYTES,
     count_utf8_bytes,
     validate_field_sizes,
 )
@@ -154,8 +153,8 @@ def _resolve_renewal_note(params: CertificateParams, stored: Certificate | None)
     if params.renewal_note is None:
         return stored.renewal_note if stored else ""
     note = " ".join(params.renewal_note.split())
-    if count_utf8_bytes(note) > MAX_TEXT_BYTES or not note.isprintable():
-        raise InvalidRequest(f"'renewal_note' must be printable text of at most {MAX_TEXT_BYTES} bytes", "renewal_note")
+    if not note.isprintable():
+        raise InvalidRequest("'renewal_note' must be printable text", "renewal_note")
     return note
 
 

@@ -11,6 +11,7 @@ from acme_manager.admin_cli.commands.certificates.settings import CLEARABLE_SETT
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.domain.certificates.certificate import CERTIFICATE_FIELDS, CertificateParams, FieldChangeEffect
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import get_field_size_limits
 from tests.unit.admin_cli.cli import list_options
 
 SETTINGS = {field.name: field for field in CERTIFICATE_FIELDS if field.change is not FieldChangeEffect.READ_ONLY}
@@ -42,6 +43,11 @@ def test_every_setting_after_the_first_release_has_a_minimum_format():
     assert without_format == FIRST_RELEASE_SETTINGS, "set min_format, or an older leader drops the value"
 
 
+def test_every_text_of_a_request_has_a_size_limit():
+    texts = {field.name for field in attrs.fields(CertificateParams) if "str" in str(field.type)}
+    assert texts == get_field_size_limits(CertificateParams).keys()
+
+
 def test_web_ui_shows_every_additional_setting():
     without_help = {name for name, field in SETTINGS.items() if not field.help}
     assert without_help == SETTINGS_WITH_OWN_LAYOUT, "set help in CERTIFICATE_FIELDS"
@@ -64,5 +70,5 @@ def test_cli_sets_and_clears_every_optional_setting():
     negations = {name for parameter in command.params for name in parameter.secondary_opts}
     for name in SETTINGS.keys() - {"domain", "issuer", "key_type", "labels", "name", "renewal_note", "san"}:
         option = name.replace("_", "-")
-        assert f"--{option}" in options, "add the setting to _setting_options"
+        assert f"--{option}" in options, "add the setting to setting_options"
         assert option in CLEARABLE_SETTINGS or f"--no-{option}" in negations, "add the setting to CLEARABLE_SETTINGS"

@@ -53,6 +53,7 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
         (CERTIFICATE, "labels", f"note={'ü' * (MAX_LABELS_BYTES // 2)}"),
         (CERTIFICATE, "labels", ",".join(f"l{number}=" for number in range(MAX_LABELS_PER_CERTIFICATE + 1))),
         (CERTIFICATE, "profile", "p" * 2000),
+        (CERTIFICATE, "renewal_note", "n" * 2000),
         (CERTIFICATE, "name", "n" * MAX_CERTIFICATE_KEY_BYTES),
         (CERTIFICATE, "domain", "ü" * 100_000),
         (TOKEN, "username", "u" * 2000),
