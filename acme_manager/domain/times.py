@@ -10,6 +10,8 @@ from datetime import UTC, datetime, tzinfo
 from email.utils import parsedate_to_datetime
 from fractions import Fraction
 
+from acme_manager.common.errors import InvalidRequest
+
 SECONDS_PER_DAY = 86400
 MILLISECONDS_PER_DAY = 1000 * SECONDS_PER_DAY
 
@@ -219,6 +221,21 @@ def parse_timestamp(value: datetime | str | int | float | None, zone: tzinfo = U
         except (ValueError, OverflowError):  # the latter if the year is out of range in UTC
             continue
     return None
+
+
+def parse_rfc3339_to_milliseconds(text: str, field: str) -> int:
+    """Return the Unix milliseconds of an RFC 3339 time; 0 for an empty text. Raises InvalidRequest."""
+    if not text:
+        return 0
+    try:
+        parsed = datetime.fromisoformat(text)
+        if parsed.tzinfo is None:
+            raise ValueError("no offset")
+    except ValueError as error:
+        raise InvalidRequest(
+            f"'{field}' must be a time like '2026-11-24T12:00:00Z', not '{text[:40]}'", field
+        ) from error
+    return to_unix_milliseconds(parsed)
 
 
 def format_clock_offset(seconds: float) -> str:

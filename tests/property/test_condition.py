@@ -109,9 +109,10 @@ def test_places_on_a_timeline_lie_between_0_and_1_and_keep_the_order_of_their_in
     if all_known.validity is None:
         return
     line = build_timeline(all_known.validity, all_known.plan, now)
-    assert all(0 <= place <= 1 for place in line.marker_positions.values())
     at = {"now": line.now}
     if line.window is not None and line.planned is not None:
         at |= {"window_start": line.window[0], "window_end": line.window[1], "planned": line.planned}
+    positions = {name: line.get_relative_position(instant) for name, instant in at.items()}
+    assert all(0 <= position <= 1 for position in positions.values())
     for first, second in product(at, at):
-        assert at[first] > at[second] or line.marker_positions[first] <= line.marker_positions[second]
+        assert at[first] > at[second] or positions[first] <= positions[second]

@@ -3,7 +3,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from acme_manager.domain.times import format_go_duration, parse_go_duration, parse_prometheus_duration
+from acme_manager.domain.times import (
+    format_go_duration,
+    parse_go_duration,
+    parse_prometheus_duration,
+    parse_setting_duration,
+)
 
 # A float of seconds holds single nanoseconds up to about 2**50 of them: 13 days, more than any setting of ours.
 _nanoseconds = st.integers(-(2**50), 2**50)
@@ -36,3 +41,10 @@ def test_prometheus_units_must_come_in_order(parts: list[tuple[int, str]]) -> No
         assert not in_order
     else:
         assert in_order
+
+
+@given(st.lists(st.none() | st.integers(0, 200), min_size=7, max_size=7))
+def test_prometheus_duration_means_the_same_in_a_setting(numbers: list[int | None]) -> None:
+    parts = zip(numbers, ("y", "w", "d", "h", "m", "s", "ms"), strict=True)
+    text = "".join(f"{number}{unit}" for number, unit in parts if number is not None) or "0"
+    assert round(parse_setting_duration(text), 3) == round(parse_prometheus_duration(text), 3)

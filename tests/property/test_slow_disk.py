@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from acme_manager.server.embedded_storage.parent_watchdog import HEARTBEAT_TIMEOUT_SECONDS
 from acme_manager.server.embedded_storage.timeouts import (
     DISK_PROBE_INTERVAL_SECONDS,
     DISK_PROBE_TIMEOUT_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
     UNRESPONSIVE_TIMEOUT_SECONDS,
-    WATCHDOG_TIMEOUT_SECONDS,
 )
 from acme_manager.server.ring.election.leases import LeaseConfig
 
@@ -20,8 +20,10 @@ def test_disk_that_recovers_in_time_causes_no_leader_change() -> None:
 
 
 def test_a_node_whose_disk_goes_on_in_time_is_vouched_for_again_before_its_storage_ends() -> None:
-    assert DISK_PROBE_INTERVAL_SECONDS + REQUEST_TIMEOUT_SECONDS + DISK_PROBE_TIMEOUT_SECONDS < WATCHDOG_TIMEOUT_SECONDS
+    assert (
+        DISK_PROBE_INTERVAL_SECONDS + REQUEST_TIMEOUT_SECONDS + DISK_PROBE_TIMEOUT_SECONDS < HEARTBEAT_TIMEOUT_SECONDS
+    )
 
 
 def test_storage_fails_over_before_unresponsive_node_is_restarted() -> None:
-    assert WATCHDOG_TIMEOUT_SECONDS < UNRESPONSIVE_TIMEOUT_SECONDS
+    assert HEARTBEAT_TIMEOUT_SECONDS < UNRESPONSIVE_TIMEOUT_SECONDS

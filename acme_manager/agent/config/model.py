@@ -41,7 +41,7 @@ from acme_manager.domain.certificates.names import (
 from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME, validate_host_name
 from acme_manager.domain.targets.catalogue import load_targets, require_target
 from acme_manager.domain.targets.model import TargetGroup
-from acme_manager.domain.times import parse_prometheus_duration
+from acme_manager.domain.times import parse_setting_duration
 
 FILE_REFERENCE_PREFIX = "file:"  # marks a value in `env` as the path of a file that contains the value
 MODE_SETTINGS = ("certificate_dir_perm", "certificate_file_perm", "certificate_keyfile_perm")
@@ -476,7 +476,10 @@ def _parse_issuer_names(value: Any) -> tuple[str, ...]:
 
 
 def _parse_delay_seconds(value: Any) -> float:
-    return parse_prometheus_duration(readers.read_string(value))
+    delay = parse_setting_duration(readers.read_string(value))
+    if delay < 0:
+        raise ValueError("must not be negative: use a duration like 12h or 7d")
+    return delay
 
 
 def _parse_http_error_statuses(value: Any) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ import base64
 import secrets
 from collections.abc import Mapping
 
+from acme_manager.common.config.readers import read_boolean
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
 
 _PASSWORD_VARIABLE = "PKCS12_PASSWORD"  # noqa: S105
@@ -26,14 +27,13 @@ def generate_pkcs12_defaults(program: str) -> dict[str, str]:
 
 def read_legacy_setting(env: Mapping[str, str]) -> bool:
     """Return whether the variables ask for 3DES and SHA-1. Raises ValueError if the setting is invalid."""
-    value = env.get(_LEGACY_VARIABLE, "").lower()
-    if value in {"", "0", "false", "no"}:
-        return False
-    if value not in {"1", "true", "yes"}:
-        raise ValueError(f'{_LEGACY_VARIABLE} must be "1" or "0"')
-    if not env.get(_PASSWORD_VARIABLE):
+    try:
+        is_legacy = read_boolean(env.get(_LEGACY_VARIABLE) or False)
+    except ValueError:
+        raise ValueError(f'{_LEGACY_VARIABLE} must be "1" or "0"') from None
+    if is_legacy and not env.get(_PASSWORD_VARIABLE):
         raise ValueError(f"{_LEGACY_VARIABLE} needs {_PASSWORD_VARIABLE} in 'env'")
-    return True
+    return is_legacy
 
 
 def build_pkcs12_field(payload: Mapping[str, object], env: Mapping[str, str]) -> dict[str, str]:

@@ -20,12 +20,13 @@ from acme_manager.domain.endpoints.address_policy import IpNetwork, is_forbidden
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
 from acme_manager.domain.renewal.plan import parse_renewal_window
-from acme_manager.domain.times import parse_prometheus_duration, parse_setting_duration
+from acme_manager.domain.times import parse_setting_duration
 
 Reader = Callable[[Any], Any]
 """Parses a value. A key that needs more than its type names its reader in the annotation: `Annotated[str, reader]`."""
 
 NO_HEARTBEAT_URL = "none"  # a secret's file or variable can't be empty
+_MIN_RATE_PERIOD_SECONDS = 0.001
 _BOOLEAN_WORDS = {
     **dict.fromkeys(("true", "t", "yes", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "off", "0"), False),
@@ -225,10 +226,10 @@ def read_rate_limit(value: Any) -> TokenBucketLimit | None:
     if not re.fullmatch("[0-9]{1,9}", count):
         raise ValueError(message)
     try:
-        limit = TokenBucketLimit(int(count), parse_prometheus_duration(period))
+        limit = TokenBucketLimit(int(count), parse_setting_duration(period))
     except ValueError as error:
         raise ValueError(message) from error
-    if not limit.count or not limit.period:
+    if not limit.count or limit.period < _MIN_RATE_PERIOD_SECONDS:
         raise ValueError(message)
     return limit
 

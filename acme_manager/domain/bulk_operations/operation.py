@@ -11,7 +11,6 @@ import enum
 import functools
 from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
-from datetime import datetime
 
 import attrs
 from msgspec.structs import replace
@@ -482,18 +481,3 @@ def validate_selector(selector: CertificateSelector) -> None:
             "split it into several operations"
         )
     validate_pattern_complexity(selector.names, "names")
-
-
-def parse_rfc3339_to_milliseconds(text: str, field: str) -> int:
-    """Return the Unix milliseconds of an RFC 3339 time; 0 for an empty text. Raises InvalidRequest."""
-    if not text:
-        return 0
-    try:
-        parsed = datetime.fromisoformat(text)
-        if parsed.tzinfo is None:
-            raise ValueError("no offset")
-    except ValueError as error:
-        raise InvalidRequest(
-            f"'{field}' must be a time like '2026-11-24T12:00:00Z', not '{text[:40]}'", field
-        ) from error
-    return to_unix_milliseconds(parsed)

@@ -35,12 +35,11 @@ from acme_manager.domain.audit.text import (
     get_audit_result,
     get_silenced_alert_title,
 )
-from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.domain.text.search import parse_pasted_identifiers
-from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.times import from_unix_milliseconds, parse_rfc3339_to_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import can_open_token_page
 from acme_manager.server.http_server.requests.request import build_audit_origin, current_request, current_services

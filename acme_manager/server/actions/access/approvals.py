@@ -18,8 +18,8 @@ from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.refs import ObjectKind
-from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.schemas import format_optional_time
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
 from acme_manager.server.services.features.approvals.queued_requests import QueuedRequest
@@ -143,17 +143,13 @@ def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipa
 def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:
     """Convert an approval request to its API response."""
     decisions = [
-        build_struct_from_attributes(ApprovalDecisionResponse, decision, at=_format_timestamp(decision.at))
+        build_struct_from_attributes(ApprovalDecisionResponse, decision, at=format_optional_time(decision.at) or "")
         for decision in request.decisions
     ]
     return build_struct_from_attributes(
         ApprovalResponse,
         request,
         requester=current_services().features.approvals.describe_requester(request),
-        requested_at=_format_timestamp(request.requested_at),
+        requested_at=format_optional_time(request.requested_at) or "",
         decisions=decisions,
     )
-
-
-def _format_timestamp(unix_milliseconds: int) -> str:
-    return format_unix_milliseconds(unix_milliseconds) if unix_milliseconds else ""

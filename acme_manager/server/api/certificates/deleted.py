@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Annotated
 
 import msgspec
@@ -10,11 +9,11 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.domain.audit.entries import format_actor_name
-from acme_manager.domain.times import format_rfc3339, format_unix_milliseconds
+from acme_manager.domain.times import format_unix_milliseconds
 from acme_manager.server.actions.access.permissions import require_viewer
 from acme_manager.server.actions.certificates.deleted import list_deleted_certificates
 from acme_manager.server.actions.certificates.listing import OwnerParameter
-from acme_manager.server.actions.schemas import CertificateReference, build_certificate_reference
+from acme_manager.server.actions.schemas import CertificateReference, build_certificate_reference, format_optional_time
 from acme_manager.server.api.certificates.ownership import parse_optional_owner
 from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
 from acme_manager.server.http_server.requests.query import SearchParameter, parse_query
@@ -93,16 +92,12 @@ def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
         deletion_id=entry.deletion_id,
         id_taken=entry.is_id_taken,
         names=entry.names,
-        valid_until=_format_optional_time(entry.valid_until),
+        valid_until=format_optional_time(entry.valid_until) or "",
         deleted_at=format_unix_milliseconds(deletion.at) if deletion else "",
         deleted_by=format_actor_name(deletion.actor, deletion.purpose) if deletion else "",
         revoked=entry.revoked,
         restorable=not entry.obstacle,
-        restorable_until=_format_optional_time(entry.restorable_until),
+        restorable_until=format_optional_time(entry.restorable_until) or "",
         not_restorable_reason=entry.obstacle,
         key_holder=entry.key_holder,
     )
-
-
-def _format_optional_time(time: datetime | None) -> str:
-    return "" if time is None else format_rfc3339(time)

@@ -20,7 +20,6 @@ from acme_manager.common.util.paging import KeyedRow, Page, PageRequest
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.advice import Steps
-from acme_manager.domain.bulk_operations.operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.chain import ChainCertificate
 from acme_manager.domain.certificates.labels import parse_label_filter
@@ -32,6 +31,7 @@ from acme_manager.domain.health.reasons import parse_reason_filter
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
+from acme_manager.domain.times import parse_rfc3339_to_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.certificates.copies import CopyUse, download_csr_copy, download_pem_part
 from acme_manager.server.actions.certificates.deployments import query_deployments

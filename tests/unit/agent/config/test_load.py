@@ -194,7 +194,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
                 "certificate_backup": True,
                 "certificate_dir_perm": "9",
                 "cmd_enabled": "perhaps",
-                "delay_before_delete": "soon",
+                "delay_before_delete": "-1.5h",
                 "http_client_retry_status_code": [200],
             },
             "certificate": [

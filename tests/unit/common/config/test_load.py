@@ -325,6 +325,8 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
         ("new_orders", 300, "COUNT/PERIOD, like 300/3h or 50/7d, or none"),
         ("new_orders", "0/3h", "COUNT/PERIOD"),
         ("new_orders", "300/0", "COUNT/PERIOD"),
+        ("new_orders", "300/-3h", "COUNT/PERIOD"),
+        ("new_orders", "300/1ns", "COUNT/PERIOD"),
         ("new_orders", "300/3 hours", "COUNT/PERIOD"),
         ("new_order", "300/3h", "did you mean 'new_orders'?"),
         ("renewals_exempt", True, "must be one of none, ari, all"),
@@ -354,7 +356,7 @@ def test_unconfigured_limits_default_to_the_ca_preset(file: File, url: str, pres
 def test_limits_are_a_preset_with_optional_overrides(file: File) -> None:
     file.issuer["limits"] = "letsencrypt"
     assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS["letsencrypt"]
-    own = {"preset": "letsencrypt", "new_orders": "900/1h30m", "certificates_per_set": "none", "renewals_exempt": "ari"}
+    own = {"preset": "letsencrypt", "new_orders": "900/1.5h", "certificates_per_set": "none", "renewals_exempt": "ari"}
     file.issuer["limits"] = {**own, "certificates_per_domain": None}
     assert file.load().issuers["le"].limits == attrs.evolve(
         RATE_LIMIT_PRESETS["letsencrypt"],

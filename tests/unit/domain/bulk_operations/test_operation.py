@@ -13,12 +13,12 @@ from acme_manager.domain.bulk_operations.operation import (
     CertificateSelector,
     compute_bulk_requirements,
     get_key_type,
-    parse_rfc3339_to_milliseconds,
     validate_selector,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.times import parse_rfc3339_to_milliseconds
 
 ISSUED = 1_764_000_000_000
 SHOP = Certificate(

@@ -415,9 +415,10 @@ def test_attempt_is_parsed_with_steps_and_invalid_records_are_rejected() -> None
 
 def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
     timeline = build_timeline(VALIDITY, PLAN, ISSUED + 45 * DAY)
-    positions = {name: round(place, 3) for name, place in timeline.marker_positions.items()}
-    assert positions == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
-    assert build_timeline(VALIDITY, None, VALIDITY.end + DAY).marker_positions == {"now": 1.0}
+    assert timeline.window is not None
+    assert timeline.planned is not None
+    instants = (timeline.now, timeline.window[0], timeline.planned, timeline.window[1], VALIDITY.end + DAY)
+    assert [round(timeline.get_relative_position(instant), 3) for instant in instants] == [0.5, 0.667, 0.722, 0.778, 1]
 
 
 def test_expired_import_has_no_renewal_deadline_in_the_past():

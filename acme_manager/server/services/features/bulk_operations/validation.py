@@ -11,13 +11,13 @@ from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperationKind,
     CertificateSelector,
-    parse_rfc3339_to_milliseconds,
     validate_selector,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import OperationParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.text.search import parse_pasted_serial
+from acme_manager.domain.times import parse_rfc3339_to_milliseconds
 
 _MAX_SPREAD_DAYS = 90  # over a longer period, regular renewals do the job
 

@@ -252,14 +252,6 @@ class CertificateTimeline(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             return float(time >= self.expiry)
         return min(1.0, max(0.0, (time - self.issued) / length))
 
-    @property
-    def marker_positions(self) -> dict[str, float]:
-        """The positions of `window_start`, `window_end`, `planned` (if there is one) and `now`."""
-        markers = {"planned": self.planned, "now": self.now}
-        if self.window is not None:
-            markers |= {"window_start": self.window[0], "window_end": self.window[1]}
-        return {name: self.get_relative_position(instant) for name, instant in markers.items() if instant is not None}
-
 
 def build_timeline(lifetime: ValidityPeriod, plan: RenewalPlan | None, now: datetime) -> CertificateTimeline:
     """Return the bar for a certificate; a lifetime that ends before it starts has no length."""

@@ -109,7 +109,9 @@ async def test_certificate_detail_has_condition_plan_and_lifetime_position() -> 
     assert entry.condition.code is ConditionCode.UNSEEN
     assert entry.plan is not None
     assert entry.timeline is not None
-    assert 0.1 < entry.timeline.marker_positions["now"] < entry.timeline.marker_positions["planned"] < 1
+    timeline = entry.timeline
+    assert timeline.planned is not None
+    assert 0.1 < timeline.get_relative_position(timeline.now) < timeline.get_relative_position(timeline.planned) < 1
 
 
 async def test_owner_never_sees_certificates_of_other_owners() -> None:
