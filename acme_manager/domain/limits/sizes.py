@@ -112,9 +112,9 @@ def get_field_size_limits(request_class: type[attrs.AttrsInstance]) -> Mapping[s
     """Return the limits of a request's optional texts and lists, including those whose default is None."""
     limits = {}
     for field in attrs.fields(request_class):
-        if field.default == "" or field.type == "str | None":
+        if field.default == "" or str(field.type) == "str | None":
             limits[field.name] = field.metadata.get(_SIZE_LIMIT_KEY, FieldSizeLimit())
-        elif field.default == () or field.type == "tuple[str, ...] | None":
+        elif field.default == () or str(field.type) == "tuple[str, ...] | None":
             limits[field.name] = field.metadata.get(_SIZE_LIMIT_KEY, FieldSizeLimit(MAX_LIST_BYTES, MAX_LIST_ELEMENTS))
     return limits
 
