@@ -261,8 +261,8 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503,
         "state-not-current",
         "This node's data may be outdated",
-        "Try again in a few seconds, or use another node. If the error persists, check the Cluster page "
-        "(`acme-manager cluster show`).",
+        "Try again in a few seconds, or use another node. If the error persists, check the Cluster page, "
+        "or run 'acme-manager cluster show'.",
     ),
     errors.OutcomeUnknown: HttpProblemKind(
         503,

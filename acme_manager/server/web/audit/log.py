@@ -81,6 +81,7 @@ _EVENT_FILTER_OPTIONS = (
     ("finding", "Discovery"),
     ("ring", "Cluster"),
     ("storage", "Storage"),
+    ("backup", "Backup jobs"),
     ("config", "Configuration"),
     ("acme_account", "ACME accounts"),
     ("acme_order", "ACME orders"),

@@ -170,6 +170,8 @@ POSTS: Mapping[str, Post] = {
     "ui_imported_certificates.submit_csr": Post(who=Role.SCOPED, fields=_NAMED),
     "ui_imported_certificates.submit_cancel_csr": Post(who=Role.SCOPED, fields=_NAMED | {"typed": "{name}"}),
     "ui_backups.submit_backup_download": Post(who=Role.ADMIN),
+    "ui_backups.submit_backup_job_removal": Post(who=Role.ADMIN),
+    "ui_home.submit_dismiss_follow_up": Post(who=Role.ADMIN, fields={"id": "{alert}"}),
     "ui_cluster.submit_storage_resync": Post(who=Role.ADMIN),
     "ui_private_ca.submit_revoke_private_certificate": Post(
         who=Role.ADMIN, fields={"issuer": "private", "serial": "abc"}

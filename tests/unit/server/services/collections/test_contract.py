@@ -10,6 +10,7 @@ import pytest
 
 from acme_manager.common.errors import Unavailable
 from acme_manager.common.storage.keys import OnRestore
+from acme_manager.server.services.backup.offline_root import OFFLINE_CRLS
 from acme_manager.server.services.collections import registry
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.catalog import list_declarations
@@ -153,7 +154,9 @@ async def test_every_declaration_has_a_sample_and_is_opened_by_the_node() -> Non
     async with open_harness() as harness:
         opened = {collection.declaration.title for collection in harness.base.collections}
     assert declared
-    assert declared == opened <= {sample.declaration.title for sample in SAMPLES}
+    only_for_restore_commands = {OFFLINE_CRLS.title}
+    assert opened == declared - only_for_restore_commands
+    assert declared <= {sample.declaration.title for sample in SAMPLES}
 
 
 @pytest.mark.parametrize(
