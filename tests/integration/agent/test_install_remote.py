@@ -188,7 +188,7 @@ async def check_refusals(network: Network, host: WebHost, nas: RemoteTarget, ssh
         line = await network.print_command(target)
         assert "again with --fingerprint=" in await install(host, line, {**target.flags, "fingerprint": ""}, 1)
         assert "login was not sent" in await install(host, line, {**target.flags, "fingerprint": "AB:CD"}, 1)
-    assert "must be a host name" in await install(host, line, {**ssh.flags, "address": "https://nas"}, 1)
+    assert "must start with ssh://" in await install(host, line, {**ssh.flags, "address": "https://nas"}, 1)
     without_acmesh = {"variables": write_file(network.folder, f"ACMESH_HOME={network.folder}/missing")}
     assert "git clone" in await install(host, await network.print_command(nas), without_acmesh, 1)
     assert "rsa2048" in await install(host, line.replace("--target=ssh", "--target=zyxel-gs1900"), {}, 1)
