@@ -261,7 +261,7 @@ async def _restore_into_running_cluster(
             )
     await _write_to_restored_storage(
         vault,
-        lambda restored: revoke_restored_credentials(  # before the nodes are told to reload the tokens
+        lambda restored: revoke_restored_credentials(  # before the nodes reload the tokens
             restored, vault.certificate_prefix, vault.token_prefix, facts.get(REVOKED_CREDENTIALS, {})
         ),
         problem="the tokens of people who were offboarded after the snapshot may be valid again",
