@@ -293,7 +293,8 @@ def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> st
             candidate for candidate in candidate_names if not used_paths & installed_paths(candidate, importable.domain)
         )
         used_paths |= installed_paths(name, importable.domain)
-        entry = {"domain": importable.domain, "issuer": _ISSUER_PLACEHOLDER}
+        # The certificate file takes the place of a file with the chain, such as certbot's fullchain.pem.
+        entry: dict[str, str | bool] = {"domain": importable.domain, "issuer": _ISSUER_PLACEHOLDER, "bundle": True}
         if name:
             entry["name"] = name
         imported_key_type = detect_key_type(importable.key)

@@ -144,7 +144,9 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
         issuers[0] if len(issuers) == 1 else current_services().settings.chosen_default_issuer or _ISSUER_PLACEHOLDER
     )
     key_type = encryption_to_key_type(discovered.about.encryption)
-    replacement = Certificate(domain=domain, issuer=issuer, san=",".join(alternative_names), key_type=key_type)
+    replacement = Certificate(
+        domain=domain, issuer=issuer, san=",".join(alternative_names), key_type=key_type, bundle=True
+    )
     return await render_page(
         "discovery/detail.html",
         viewer,

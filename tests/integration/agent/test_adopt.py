@@ -7,10 +7,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
+import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.commands.adopt import scan_for_certificates
+from acme_manager.agent.commands.adopt import scan_for_certificates, suggest_config_entries
+from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
@@ -52,11 +54,14 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         validate_key_and_chain(discovered.certificate, discovered.chain, discovered.key)
 
         agent = agent_of(tmp_path, server.url, server.token)
-        entry = {"domain": NAME, "issuer": "ca", "check": f"{ADDRESS}:443"}
+        (suggested,) = yaml.safe_load(suggest_config_entries(AgentConfig(), finding))
+        # A user who copies the entry gets the configuration's default for `bundle`, not the CLI's default.
+        entry = {"bundle": False, **suggested, "issuer": "ca", "check": f"{ADDRESS}:443"}
         agent.configure(entry, cmd_enabled=True, post_cmd_run=f"{host.folder}/bin/nginx -s reload")
         imported = await agent.run("--import", str(folder))
         assert imported.returncode == 0, imported
         files = [agent.certificates / f"ca/{NAME}.{kind}" for kind in ("crt", "key")]
+        assert files[0].read_text().split() == (live / "fullchain.pem").read_text().split()
         await reload_nginx(host, SERVER % ("", *files))
         before = x509.load_pem_x509_certificate(discovered.certificate.encode()).public_bytes(Encoding.DER)
         assert served_certificate(NAME) == before

@@ -268,7 +268,7 @@ def test_config_entries_are_suggested_for_unconfigured_certificates(
     assert suggest_config_entries(config, finding) == ""
     text = suggest_config_entries(attrs.evolve(config, certificates=()), finding)
     assert yaml.safe_load(text) == [
-        {"domain": "example.com", "issuer": "CHANGE-ME", "key_type": "ec256", "san": "www.example.com"}
+        {"domain": "example.com", "issuer": "CHANGE-ME", "bundle": True, "key_type": "ec256", "san": "www.example.com"}
     ]
     assert "by Some CA, valid until 2027-02-12" in text
 
