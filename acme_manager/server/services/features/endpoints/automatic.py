@@ -48,6 +48,7 @@ class AutomaticEndpointUpdater:
         self._check_requested = check_requested
         self._by_uid = LazyCertificateIndex(deps.state.certificates, lambda certificate: [certificate.ref.uid])
         self._site_hashes: dict[str, int] = {}  # by host key
+        self._held_certificate_keys = set[str]()  # of the certificates that a host had at the last plan
         self._change_count = 0
         self._planned_inputs: object = None
         self._next_plan_at = -math.inf
@@ -91,11 +92,14 @@ class AutomaticEndpointUpdater:
         deployments = (
             (host, host_name, installed) for host, host_name in hosts for installed in host.report.certificates
         )
+        held_certificate_keys = set[str]()
         async for host, host_name, installed in CooperativeIterator(deployments):
             certificate = self._deps.state.certificates.get(installed.build_certificate_key(host.owner))
             if certificate is not None:
                 plan.add_sites(host_name, installed, certificate)
+                held_certificate_keys.add(certificate.key)
         plan.finish()
+        await self._recheck_removed_certificates(held_certificate_keys)
         if plan.over_limit and not self.over_limit_count:
             _log.warning(
                 "some verified sites get no automatic endpoint, because a limit is reached. Add the important sites "
@@ -106,6 +110,13 @@ class AutomaticEndpointUpdater:
         pause_seconds = min(_PAUSE_FACTOR * (trio.current_time() - started_at), _MAX_PAUSE_SECONDS)
         self._next_plan_at = trio.current_time() + pause_seconds
         return plan.names
+
+    async def _recheck_removed_certificates(self, held_certificate_keys: set[str]) -> None:
+        """Request checks for each certificate that has left its last host: only endpoints can now show a use."""
+        async for key in CooperativeIterator(self._held_certificate_keys - held_certificate_keys):
+            if self._rechecks.note_last_removal(key):
+                self._check_requested.notify()
+        self._held_certificate_keys = held_certificate_keys
 
     async def _find_certificate(self, name: MonitoredName) -> Certificate | None:
         """Return a name's certificate, also after a rename or a transfer."""
@@ -160,7 +171,7 @@ class AutomaticEndpointUpdater:
             if installed.verified_sites or is_served:
                 result = (installed.verified_sites, installed.check, is_served, installed.lacks_chain)
                 results[installed.build_certificate_key(host.owner)] = result
-        self._site_hashes[host_key] = hash((host.senders, *results.items()))
+        self._site_hashes[host_key] = hash((host.senders, len(host.report.certificates), *results.items()))
         if self._site_hashes[host_key] == previous_hash:
             return
         self._request_run()

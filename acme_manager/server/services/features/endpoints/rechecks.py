@@ -1,11 +1,14 @@
-"""Schedules an early check of endpoints after a revocation, the loss of a root, a renewal or a repair on a host."""
+"""Schedules an early check of endpoints after a revocation, the loss of a root, a renewal or a change on a host."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.endpoints.state import RETRY_INTERVAL_SECONDS
+from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
@@ -28,10 +31,16 @@ class RecheckScheduler:
 
     def note_verification(self, certificate_key: str) -> bool:
         """Note that a host may have repaired a certificate's automatic endpoints. Return True if a check is due now."""
+        return self._note_endpoints(self._registry.list_failing_automatic_statuses(certificate_key))
+
+    def note_last_removal(self, certificate_key: str) -> bool:
+        """Note that no host has a certificate any more. Return True if a check of an automatic endpoint is due now."""
+        return self._note_endpoints(self._registry.list_automatic_statuses(certificate_key))
+
+    def _note_endpoints(self, statuses: Sequence[EndpointStatus]) -> bool:
         unix_now = self._deps.clock.now().timestamp()
-        failing = self._registry.list_failing_automatic_statuses(certificate_key)
-        self._reported_keys.update(status.endpoint.key for status in failing)
-        return any(status.state.checked_at + _MIN_REPORT_RECHECK_SECONDS <= unix_now for status in failing)
+        self._reported_keys.update(status.endpoint.key for status in statuses)
+        return any(status.state.checked_at + _MIN_REPORT_RECHECK_SECONDS <= unix_now for status in statuses)
 
     async def schedule_rechecks(self, now: int) -> None:
         """As the leader, make the newly affected endpoints due at a Unix time. Raises NotLeader, NoQuorum."""
@@ -53,10 +62,10 @@ class RecheckScheduler:
         await self._schedule_after_reports(now)
 
     async def _schedule_after_reports(self, now: int) -> None:
-        """Make the noted endpoints due. Their last results would otherwise take the place of the host's ended alert."""
+        """Make the noted endpoints due. Their last results would otherwise outlast the host's alert or deployment."""
         async for key in CooperativeIterator(tuple(self._reported_keys)):
             state = self._registry.states.get(key)
-            if state is not None and state.problems:
+            if state is not None:
                 due_at = max(now, state.checked_at + _MIN_REPORT_RECHECK_SECONDS)
                 if due_at < state.due_at:
                     self._registry.results.put(key, replace(state, due_at=due_at))

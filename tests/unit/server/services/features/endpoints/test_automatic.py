@@ -222,6 +222,22 @@ async def test_repair_on_the_host_repeats_the_check_at_most_once_a_minute():
         assert (await shop.list_alerts(), await shop.get_level()) == ([], "healthy")
 
 
+@pytest.mark.parametrize("is_replaced", [True, False])
+async def test_removal_from_the_last_host_repeats_the_check_before_a_deletion(is_replaced):
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        if is_replaced:
+            shop.serve(issue_chain(SHOP))
+        report = {"host": "web1", "certificates": []}
+        await shop.monitor.send("POST", "certificate/report", report, headers=shop.token, status=204)
+        await shop.check(minutes=1)
+        deletion = await shop.monitor.send("POST", "impact", {"action": "delete", "certificates": ["alice/shop"]})
+        dependents = deletion["impacts"][0]["dependents"]
+        endpoints = [dependent["name"] for dependent in dependents if dependent["kind"] == "endpoint"]
+        assert endpoints == ([] if is_replaced else [HTTPS])
+
+
 @pytest.mark.parametrize(("errno", "is_outage"), [(socket.EAI_NONAME, False), (socket.EAI_AGAIN, True)])
 async def test_name_that_has_left_dns_is_no_outage(errno, is_outage):
     async with open_shop() as shop:
