@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from textwrap import indent
 
-import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.migration_run import MigrationRun
@@ -86,11 +85,10 @@ def _propose(
         raise Conflict("\n".join([message, *describe_unused_certificates(inventory), *inventory.problems]))
     migration.may_use_port_80 = find_http_web_server() is None
     migration.enrolls_host = not places.config.exists()
-    proposal = build_proposal(migration.candidates, inventory, uses_port_80=migration.may_use_port_80)
+    proposed = migration.candidates
     if preview.given_names:
-        keys = _list_expected_keys(migration, preview)
-        given = (attrs.evolve(item, unselected_reason="") for item in proposal.certificates if item.key in keys)
-        proposal = attrs.evolve(proposal, certificates=tuple(given))
+        proposed = {key: replace(proposed[key], reason=None) for key in _list_expected_keys(migration, preview)}
+    proposal = build_proposal(proposed, inventory, uses_port_80=migration.may_use_port_80)
     print(f"\nThis host proposes these certificates from the issuer {preview.issuer}, with the owner {preview.owner}:")
     print_lines(describe_proposal(proposal))
     if flags.dry_run:

@@ -24,6 +24,7 @@ _CONFIG_ROOT = Path("/etc")
 SEARCH_TIMED_OUT = f"the search in {_CONFIG_ROOT} for services that use its files timed out"
 _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20}\.(?:pem|crt|cer|cert)\b")
 _CERTIFICATE_EXTENSIONS = (b".pem", b".crt", b".cer")
+_SYSTEM_TRUST_STORE_NAMES = frozenset({"ca-certificates.crt", "tls-ca-bundle.pem", "ca-bundle.trust.crt"})
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
 _STOPPED_CERTBOT_RENEWAL = re.compile(rb"^autorenew = False", re.MULTILINE)
 _RESCAN_INTERVAL_SECONDS = 3600.0
@@ -135,7 +136,9 @@ class UnmanagedCertificateScanner:
         renewals_version = get_file_fingerprints(_CONFIG_ROOT / "letsencrypt/renewal")
         if time.monotonic() >= self._next_scan_at or renewals_version != self._renewals_version:
             self._renewals_version = renewals_version
-            self._referenced_paths = set(_find_referenced_certificate_files())
+            self._referenced_paths = {
+                path for path in _find_referenced_certificate_files() if not is_system_trust_store(path)
+            }
             self._next_scan_at = time.monotonic() + _RESCAN_INTERVAL_SECONDS
         paths = sorted(path for path in self._referenced_paths if managed_folder not in path.parents)
         file_versions = paths, get_file_fingerprints(*paths)
@@ -165,6 +168,11 @@ def _read_distinct_leaves(paths: Iterable[Path]) -> Mapping[str, LeafCertificate
             if leaf and leaf not in leaves_by_path.values() and len(leaves_by_path) < MAX_UNMANAGED_CERTIFICATES:
                 leaves_by_path[str(path)] = leaf
     return leaves_by_path
+
+
+def is_system_trust_store(path: Path) -> bool:
+    """Return True for Debian's or Red Hat's CA bundle, which may contain the certificates of other machines."""
+    return Path(os.path.realpath(path)).name in _SYSTEM_TRUST_STORE_NAMES
 
 
 def is_ignored_config_name(name: str) -> bool:

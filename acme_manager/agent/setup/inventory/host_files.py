@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from acme_manager.agent.verification.service_config import read_small_file_or_empty
+from acme_manager.agent.verification.service_config import is_system_trust_store, read_small_file_or_empty
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
@@ -31,7 +31,7 @@ def read_chain(path: Path) -> Sequence[x509.Certificate]:
     with suppress(*UNREADABLE_X509):
         file = PkiFile(read_small_file_or_empty(path), decrypt=False)
         leaves = find_leaf_certificates(file)
-        if len(leaves) == 1:  # a file with several is a trust store
+        if len(leaves) == 1 and not is_system_trust_store(path):  # a file with several is a trust store too
             return list(dict.fromkeys([leaves[0].certificate, *file.certificates]))
     return []
 

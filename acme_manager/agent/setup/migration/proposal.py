@@ -17,7 +17,7 @@ PORT_80_NOTE = (
 )
 _ROUTE_NOTE = "If a name needs HTTP-01, its site gets a route to the agent's relay, which listens on loopback."
 _SKIP_REASONS = {
-    SkipReason.NO_TLS: "the site has no TLS yet",
+    SkipReason.NO_TLS: "the site has no certificate for these names",
     SkipReason.PURCHASED: "no ACME client renews the certificate, which may be purchased",
     SkipReason.PRIVATE: "the certificate is self-signed, or from a private CA",
     SkipReason.HOOK: "the renewal runs a hook, which would stop",
@@ -65,7 +65,10 @@ def build_proposal(
     notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE, *(f"Warning: {problem}" for problem in inventory.problems)]
     services = sorted({user.service for candidate in candidates.values() for user in candidate.users if user.target})
     if services:
-        notes.append(f"These services need a manual step, which the command will print: {', '.join(services)}.")
+        notes.append(
+            "If their certificates are selected, these services need a manual step, which the command will print: "
+            f"{', '.join(services)}."
+        )
     notes += describe_unused_certificates(inventory)
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(
@@ -89,7 +92,7 @@ def build_proposal(
 
 
 def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
-    """Yield a note about the certificates that another client renews, but that are not proposed."""
+    """Yield a note about the certificates that another client may renew, but that are not proposed."""
     used_files = {renewal.file for candidate in inventory.candidates for renewal in candidate.renewals}
     unused = [
         str(certificate)
@@ -97,7 +100,7 @@ def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
         if certificate.is_renewed and certificate.file not in used_files
     ]
     if unused:
-        yield f"Not proposed and still renewed, because no service was found to use the files: {', '.join(unused)}."
+        yield f"Not proposed, because no service was found to use the files: {', '.join(unused)}."
 
 
 def describe_proposal(proposal: HostProposal) -> Iterator[str]:

@@ -389,6 +389,21 @@ def test_proposal_names_the_certificates_without_a_user(host):
     host.add_lineage("unused.test")
     host.migrate("--dry-run")
     assert "found to use the files: certbot's certificate unused.test." in host.output
+    assert "still renewed" not in host.output, "the user may have removed the client's job"
+
+
+def test_proposal_for_given_names_omits_the_services_of_other_certificates(host):
+    configure_postfix(host, host.add_lineage("mail.test"))
+    host.server.status = replace(host.server.status, given_names=(("new.test",),))
+    assert host.migrate("--dry-run") == 0, host.output
+    assert "postfix" not in host.output
+    assert "Not selected" not in host.output
+
+
+def test_proposal_explains_a_name_that_the_certificate_of_its_site_lacks(empty_host):
+    empty_host.add_site("a.test", "dropped.test", file=empty_host.add_lineage("a.test"))
+    empty_host.migrate("--dry-run")
+    assert "the site has no certificate for these names" in empty_host.output
 
 
 def test_second_command_and_flags_of_other_setups_are_refused(host):

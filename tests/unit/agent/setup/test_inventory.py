@@ -17,6 +17,7 @@ from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
 from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
 from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
 from tests.support.self_signed import write_certificate
@@ -162,6 +163,17 @@ def test_certbot_stops_only_when_the_last_user_is_gone(host: Host, file: str, te
     host.write({file: f"# {text}", "etc/other.conf": f"{LIVE}-0001/cert.pem ROOT/etc/letsencrypt"})
     assert "certbot no longer renews" in host.stop()
     assert host.is_stopped()
+
+
+@pytest.mark.parametrize(("name", "count"), [("ca-certificates.crt", 0), ("tls-ca-bundle.pem", 0), ("site.pem", 1)])
+def test_certificate_in_the_system_trust_store_is_neither_proposed_nor_discovered(
+    host: Host, monkeypatch: pytest.MonkeyPatch, name: str, count: int
+) -> None:
+    monkeypatch.setattr(service_config, "_CONFIG_ROOT", host.root / "etc")
+    host.write({f"etc/ssl/{name}": CA + leaf(names=("device.test",)), "etc/app.conf": "file ROOT/etc/ssl/cert.pem"})
+    host.link("etc/ssl/cert.pem", f"etc/ssl/{name}")
+    assert len(host.list_candidates()) == count
+    assert len(service_config.UnmanagedCertificateScanner().scan_config_files(None)) == count
 
 
 def test_hook_of_another_certificate_is_a_user(host: Host) -> None:
