@@ -346,7 +346,8 @@ def _print_undo_summary(
         print(
             f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
             f"{places.get_certificate_dir()} if nothing uses them.\n"
-            "Revoke its token on the Hosts page of the web UI, if that page still lists this host."
+            "If the server still lists this host, its status and alerts are outdated. Remove the host on the Hosts "
+            "page of the web UI, or with `acme-manager host remove HOST --revoke-tokens`."
         )
     if earlier_setups and (earlier_setups[0].metadata.description or earlier_setups[0].metadata.migration):
         print(f"Running this command again would undo {_describe_setup(places, earlier_setups[0])}")

@@ -111,8 +111,10 @@ def undo_migrations(
 
 
 def _list_migrations(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Sequence[Migration]:
-    migration_ids = {setup.metadata.migration for setup in setups}
-    return [migration for migration in load_migrations(places).values() if migration.id in migration_ids]
+    """Return the setups' migrations, the first started last, because later migrations share its routes and token."""
+    migrations = load_migrations(places)
+    ids_by_start = dict.fromkeys(setup.metadata.migration for setup in reversed(setups))
+    return [migrations[migration_id] for migration_id in reversed(ids_by_start) if migration_id in migrations]
 
 
 def _undo_migration(

@@ -45,6 +45,7 @@ class FakeServer:
         self.decision = MigrationState.CONFIRMED
         self.selected: dict[str, SelectedCertificate] = {}
         self.order_states: dict[str, OrderState] = {}
+        self.reachable_names: set[str] = set()
         self.ordered: list[str] = []
         self.results: dict[str, str] = {}
 
@@ -53,7 +54,8 @@ class FakeServer:
             assert not self.selected, "a proposal can't change"
             for proposed in params.proposal.certificates:
                 names = tuple(name for name in proposed.names if name != DEAD_NAME)
-                self.selected[proposed.key] = SelectedCertificate(key=proposed.key, names=names, route_names=names)
+                unrouted = tuple(name for name in names if name not in self.reachable_names)
+                self.selected[proposed.key] = SelectedCertificate(key=proposed.key, names=names, route_names=unrouted)
             return replace(self.status, state=MigrationState.PROPOSED)
         if path == "":
             return self.status

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import shutil
 import signal
 from datetime import UTC, datetime
@@ -25,7 +26,7 @@ from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import MigrationState, OrderState, SelectedCertificate
 from tests.unit.agent.certbot_files import write
-from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost
+from tests.unit.agent.cli.migrating_host import DEAD_NAME, FakeServer, MigratingHost
 
 NAMES = ("a.test", "b.test", "new.test")
 BEHIND_PROXY = "standalone\nhttp01_port = 8888"
@@ -368,6 +369,28 @@ def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host)
     assert host.migrate() == 0
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
     assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (0, files)
+
+
+def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, monkeypatch):
+    host = empty_host
+    host.add_site("a.test", "added.test", file=host.add_lineage("a.test"))
+    files = host.read_files()
+    host.server.status = replace(host.server.status, given_names=(("a.test",),))
+    assert host.migrate("--yes") == 0, host.output
+    (first_file,) = host.places.migrations.iterdir()
+
+    monkeypatch.setenv("ACME_MANAGER_CODE", "a3ub-gwu7-vcgi-tric-gj2g-yvjm")
+    host.server = FakeServer()
+    host.server.reachable_names = {"a.test"}
+    host.server.status = replace(host.server.status, given_names=(("added.test", "a.test"),))
+    assert host.migrate("--yes") == 0, host.output
+    (second_file,) = set(host.places.migrations.iterdir()) - {first_file}
+    os.utime(second_file, (0, 0))  # as if `service remove` had saved the first migration since
+
+    assert host.setup("--undo", "--all", "--yes") == 1
+    assert "added.test would get" in host.output
+    assert (host.setup("--undo", "--all", "--yes", "--force"), host.read_files()) == (0, files)
+    assert "acme-manager host remove HOST --revoke-tokens" in host.output
 
 
 def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
