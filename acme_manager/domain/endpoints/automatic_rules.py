@@ -101,13 +101,23 @@ def _skip_spare_addresses(previous: EndpointState, addresses: Sequence[AddressRe
 def _find_valid_network(
     addresses: Sequence[AddressResult], problems: Collection[EndpointProblem], now: int
 ) -> Network | None:
-    """Return the network of the first address whose certificate clients accept; None if there is no such address."""
+    """Return the network of the first address with a valid handshake; None if there is no such address.
+
+    A valid handshake proves that the server has reached the site: clients accept the certificate, or the certificate is
+    a version of a managed certificate for the name, even an expired or revoked version.
+    """
     rejected = set[str]()
+    mismatched = set[str]()  # addresses whose certificate is for another name or purpose
     for problem in problems:
         has_expired = problem.outage_at is not None and problem.outage_at <= now
         if problem.is_outage or has_expired or problem.code is EndpointProblemCode.UNTRUSTED:
             rejected.update(problem.addresses)
+        if problem.code is EndpointProblemCode.REJECTED and not problem.certificate:
+            mismatched.update(problem.addresses)
     for result in addresses:
-        if result.certificate is not None and result.address not in rejected:
+        if result.certificate is None:
+            continue
+        is_managed_version = result.certificate.managed and result.address not in mismatched
+        if is_managed_version or result.address not in rejected:
             return Network.LAN if is_lan_address(ip_address(result.address)) else Network.PUBLIC
     return None

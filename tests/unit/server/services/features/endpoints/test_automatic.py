@@ -165,6 +165,27 @@ async def test_nothing_counts_before_a_valid_handshake_and_a_cdn_is_valid():
         assert await shop.list_alerts() == ["endpoint_unreachable"]
 
 
+async def test_site_that_expired_before_its_first_check_is_an_outage():
+    async with open_shop() as shop:
+        shop.services.clock.at += timedelta(days=80)
+        await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
+        shop.services.clock.at += timedelta(days=12)
+        await shop.report(HTTPS)
+        assert not (await shop.check())[HTTPS]["checked_only_on_host"]
+        assert await shop.list_alerts() == ["endpoint_outdated"]
+        assert await shop.get_level() == "outage"
+
+
+async def test_managed_certificate_of_another_site_is_no_valid_handshake():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        request = REQUEST | {"name": "proxy", "domain": "proxy.example.test", "san": ""}
+        issued = await shop.monitor.send("POST", "certificate", request, headers=shop.token, status=201)
+        shop.serve(issued["cert"] + issued["ca_issuer"])
+        assert (await shop.check_repeatedly())[HTTPS]["checked_only_on_host"]
+        assert await shop.list_alerts() == []
+
+
 @pytest.mark.parametrize("fault", ["wrong certificate", "stopped", "old version"])
 async def test_fault_that_the_host_reports_is_one_alert_and_one_row(fault):
     async with open_shop() as shop:
