@@ -96,7 +96,7 @@ async def test_ssh_replaces_files_runs_a_command_and_explains_failures(tmp_path:
         answer = await run_destination_program(
             tmp_path, "ssh", "preview", payload, **{**env, "SSH_KNOWN_HOSTS": "/dev/null"}
         )
-        assert (answer["cause"], "not in known_hosts: as the" in answer["error"]) == ("credentials", True)
+        assert (answer["cause"], "not in known_hosts" in answer["error"]) == ("credentials", True)
         identity = tmp_path / way["SSH_IDENTITY"]
         login_key = identity.read_text()
         identity.write_text(login_key.strip(), encoding="utf-8-sig", newline="\r\n")  # as a Windows editor saves it

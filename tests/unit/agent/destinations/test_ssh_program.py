@@ -21,9 +21,9 @@ def block(label: str) -> str:
     return f"-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n"
 
 
-def deploy(folder: Path, **paths: Path) -> str:
+def deploy(folder: Path, ssh_script: str = "exec /bin/sh -s", **paths: Path) -> str:
     """Deploy to these paths, and return the error; empty on success."""
-    (folder / "ssh").write_text("#!/bin/sh\nexec /bin/sh -s\n")
+    (folder / "ssh").write_text(f"#!/bin/sh\n{ssh_script}\n")
     (folder / "ssh").chmod(0o755)
     result = subprocess.run(
         [sys.executable, "-S", locate_shipped_plugin("destinations/ssh"), "deploy"],
@@ -93,3 +93,11 @@ def test_keys_that_the_delivery_does_not_replace_are_kept(tmp_path: Path) -> Non
     assert "is an SSH key" in deploy(tmp_path, KEY_PATH=file)
     assert file.read_text() == KEY + CERTIFICATE
     assert "is not a regular file" in deploy(tmp_path, KEY_PATH=tmp_path)
+
+
+@pytest.mark.parametrize("banner", ["", "WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!"])
+def test_unknown_or_changed_host_key_is_reported_with_the_fix(tmp_path, banner):
+    ssh_script = f"echo '{banner}' >&2; echo 'Host key verification failed.' >&2; exit 255"
+    error = deploy(tmp_path, ssh_script, FULLCHAIN_PATH=tmp_path / "nas.pem")
+    assert error.startswith("the SSH host key")
+    assert "service change NAME --fingerprint=" in error
