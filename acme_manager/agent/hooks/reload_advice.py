@@ -20,9 +20,10 @@ def describe_failed_reload(command_line: str, error: str) -> str:
     if match is None or match[1] not in CONFIG_TEST_COMMANDS:
         return f"{summary}: {_LOG_ADVICE}"
     test_command = " ".join(CONFIG_TEST_COMMANDS[match[1]])
+    replacement_advice = f"If another web server has replaced {match[1]}, run a new install command instead"
     if f"`{test_command}` failed" in output:
-        return f"{match[1]}'s configuration is invalid: run `{test_command}`, and fix the errors"
-    return f"{summary}: test the configuration with `{test_command}`, and {_LOG_ADVICE}"
+        return f"{match[1]}'s configuration is invalid: run `{test_command}`, and fix the errors. {replacement_advice}"
+    return f"{summary}: test the configuration with `{test_command}`, and {_LOG_ADVICE}. {replacement_advice}"
 
 
 def describe_failed_trust_reload(export: TrustExport, reason: str) -> str:

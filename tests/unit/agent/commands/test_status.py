@@ -98,6 +98,7 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
     assert "hunter2" not in report
     for text in (report, (await status(host, capsys))[1]):
         assert advice in text
+        assert ("run a new install command instead" in text) is (command != "custom")
         assert "serves an outdated certificate" in text
         assert "restart" not in text
 
