@@ -34,6 +34,7 @@ class InstalledPackageDefaults:
     defaults_file: Path  # the service's environment file, which includes its flags
     opt_out_settings: Collection[str] = ()
     unit_flags: Mapping[str, str] = attrs.Factory(dict)  # the other flags in the systemd unit
+    applies_in_config_dir: bool = False  # False for a service that runs there, and passes no path flags
 
     def parse_flags_with_defaults(self, flags_class: type[T], program: str, arguments: Sequence[str]) -> T:
         """Parse a command line with the package's defaults.
@@ -57,8 +58,7 @@ class InstalledPackageDefaults:
         if config_flag in flag_values:
             uses_package_config = Path(flag_values[config_flag]) == package_config
         else:
-            # A configuration file in the working directory takes precedence.
-            uses_package_config = not Path(package_config.name).exists()
+            uses_package_config = not self._prefers_working_directory(package_config)
         if (
             not uses_package_config
             or not _exists_or_is_inaccessible(package_config)
@@ -72,6 +72,14 @@ class InstalledPackageDefaults:
         words = [*split(variables.get(FLAGS_VARIABLE, "")), *file_flags, *arguments]
         set_flags = _extract_flag_values(words)
         return [*(f"--{name}={value}" for name, value in self.unit_flags.items() if name not in set_flags), *words]
+
+    def _prefers_working_directory(self, package_config: Path) -> bool:
+        """Return True if a configuration file in the working directory takes precedence over the defaults."""
+        if not Path(package_config.name).exists():
+            return False
+        is_in_config_dir = Path.cwd() == package_config.parent.resolve()
+        # A container also runs in that directory, but has no service.
+        return not (self.applies_in_config_dir and is_in_config_dir and self.defaults_file.exists())
 
     def _read_service_variables(self, environ: Mapping[str, str]) -> Mapping[str, str]:
         """Return the service's variables. A command that systemd started with them may be unable to read their file."""
@@ -95,6 +103,7 @@ INSTALLED_CLIENT = InstalledPackageDefaults(
         *("ACME_MANAGER_URL", "ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY"),
     ),
     unit_flags={"server.listen-address": "127.0.0.1:8990"},
+    applies_in_config_dir=True,
 )
 
 

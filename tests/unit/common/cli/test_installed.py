@@ -61,6 +61,17 @@ def test_explicit_settings_take_precedence(package: InstalledPackageDefaults) ->
     assert package.add_default_flags([], {}) == []
 
 
+def test_only_an_installed_agent_gets_the_defaults_in_the_configuration_directory(package, monkeypatch) -> None:
+    client = attrs.evolve(INSTALLED_CLIENT, files=package.files, defaults_file=package.defaults_file)
+    server = attrs.evolve(INSTALLED_SERVER, files=package.files, defaults_file=package.defaults_file)
+    expected = client.add_default_flags([], {})
+    monkeypatch.chdir(package.files["client.config-path"].parent)
+    assert client.add_default_flags([], {}) == expected
+    assert server.add_default_flags([], {}) == []
+    package.defaults_file.unlink()
+    assert client.add_default_flags([], {}) == []
+
+
 def test_without_a_package_nothing_is_added(package: InstalledPackageDefaults) -> None:
     next(iter(package.files.values())).unlink()
     assert package.add_default_flags(["--json"], {}) == ["--json"]
