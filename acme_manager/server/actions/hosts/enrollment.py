@@ -260,10 +260,13 @@ def _describe_host_setup(
     )
 
 
-def identify_enrolling_host(name: str, machine_id: str, token: Token | None) -> EnrollingHost:
-    """Return a host that runs an install command, with the other users of its token."""
+async def identify_enrolling_host(name: str, machine_id: str, token: Token | None) -> EnrollingHost:
+    """Return a host that runs an install command, with the other users of its token. Raises storage errors."""
     if token is None:
         return EnrollingHost(name, machine_id=machine_id)
+    if token.rules.is_enrolled and token.enrolled_host != name:
+        # Until a new leader has read the original's report, a clone looks like a renamed host.
+        await current_services().hosts.changes.load_reports()
     users = current_services().hosts.token_users
     return EnrollingHost(name, token, machine_id, users.list_hosts(token), users.may_be_cloned(token, name, machine_id))
 

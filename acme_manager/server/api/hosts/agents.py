@@ -477,7 +477,7 @@ async def enroll_agent() -> Response:
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)
     elif params.host:
-        host = identify_enrolling_host(params.host, params.machine_id, existing_token)
+        host = await identify_enrolling_host(params.host, params.machine_id, existing_token)
         token, bearer = await codes.enroll_host(invitation, host, by=describe_client_address())
         audit_host_token(existing_token, token, InstallCommandCreator.from_invitation(invitation) if bearer else None)
     else:

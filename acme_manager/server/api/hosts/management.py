@@ -497,7 +497,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         cloned=bool(host.cloned_token_id),
         removable=host.gone,
         can_redeploy=host.redelivers,
-        token_ids=list(host.senders),
+        token_ids=current_services().hosts.token_users.list_token_ids(host.owner, host.name),
         deployment_count=len(host.certificates),
         deployments=[
             build_deployment_response(host.name, deployment) for deployment in host.certificates[:max_deployments]

@@ -79,7 +79,7 @@ async def propose_host_certificates() -> Response:
     _attribute_request_to_host(replace(migration, host=params.host))
     if len(params.secret) < MIN_MIGRATION_SECRET_CHARACTERS:
         raise InvalidRequest(f"'secret' needs at least {MIN_MIGRATION_SECRET_CHARACTERS} random characters", "secret")
-    host = identify_enrolling_host(params.host, params.machine_id, token)
+    host = await identify_enrolling_host(params.host, params.machine_id, token)
     return json_response(_build_status(await submit_proposal(migration_id, host, params.secret, params.proposal)))
 
 
@@ -128,7 +128,7 @@ async def grant_host_certificates() -> Response:
     params = await read_json_body(MigrationCredentials)
     current_token = require_agent_token() if has_bearer_authorization() else None
     migration = await _authenticate_host(params)
-    host = identify_enrolling_host(migration.host, migration.machine_id, current_token)
+    host = await identify_enrolling_host(migration.host, migration.machine_id, current_token)
     migrations = current_services().features.migrations
     token, bearer = await migrations.grants.grant_issued(migration.id, host)
     is_new = bool(bearer) and token.id != migration.token_id

@@ -54,12 +54,13 @@ class TokenUsers:
         if self.reports.machines.may_share_token(Agent(token.username, token.id, host_name, machine_id)):
             return True
         names = {host.report.delivering_host or host.report.host for host in self.list_current_reports(token)}
-        return host_name != token.enrolled_host and names != {host_name}
+        return host_name != token.enrolled_host and (names != {host_name} or self._has_row_without_senders(token))
 
     def has_listed_host(self, token: Token) -> bool:
         """Return True if a host on the Hosts page uses a token."""
-        if self.list_current_reports(token):
-            return True
+        return bool(self.list_current_reports(token)) or self._has_row_without_senders(token)
+
+    def _has_row_without_senders(self, token: Token) -> bool:
         namesakes = self.reports.reports_of_host(token.username, token.enrolled_host)
         return any(not host.senders for host in namesakes)  # earlier releases recorded no senders
 
@@ -96,7 +97,21 @@ class TokenUsers:
         The token that a clone has used before it got its own token belongs to the original, and is left out.
         """
         tokens = (token for token in self.list_tokens(host) if token.rules.is_enrolled)
-        return [token for token in tokens if not (token.id in host.former_senders and self.list_current_reports(token))]
+        return [token for token in tokens if not self._is_left_to_other_host(host, token.id)]
+
+    def list_token_ids(self, owner: str, host_name: str) -> list[str]:
+        """Return the IDs of a host's tokens, including revoked tokens, but without a former clone's copied token."""
+        return [
+            token_id
+            for host in self.reports.reports_of_host(owner, host_name)
+            for token_id in host.senders
+            if not self._is_left_to_other_host(host, token_id)
+        ]
+
+    def _is_left_to_other_host(self, host: HostReport, token_id: str) -> bool:
+        """Return True for a token from an install command that a host has replaced, and another host still uses."""
+        token = self.deps.state.tokens.get(token_id) if token_id in host.former_senders else None
+        return token is not None and token.rules.is_enrolled and bool(self.list_current_reports(token))
 
     def get_enrolled_name(self, host: HostReport) -> str:
         """Return the name under which a row's agent was enrolled; without an enrollment, the reported name."""

@@ -80,6 +80,13 @@ class EnrollingHost:
     token_hosts: Collection[str] = ()
     is_cloned: bool = False
 
+    @property
+    def has_own_token(self) -> bool:
+        """Whether the token was enrolled under this host's name, or only this host uses it, as after a rename."""
+        if self.token is None or not self.token.rules.is_enrolled:
+            return False
+        return self.token.enrolled_host == self.name or (self.name in self.token_hosts and not self.is_cloned)
+
     def needs_new_token(self, owner: str) -> bool:
         """Return True without a token, and for a clone whose token allows only what install commands can grant."""
         if self.token is None:
@@ -259,7 +266,7 @@ class HostEnrollment:
                 "owner's certificates"
             )
         is_readable = current_token.read_access.covers(certificate)
-        is_own_token = current_token.enrolled_host == host.name
+        is_own_token = host.has_own_token
         gets_binding = (is_own_token or set(host.token_hosts) == {host.name}) and self._can_add_binding(current_token)
         if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):
             raise Conflict(

@@ -8,6 +8,7 @@ from datetime import timedelta
 import attrs
 import pytest
 import trio
+from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
@@ -113,6 +114,8 @@ async def test_clone_is_listed_and_gets_its_own_token_from_an_install_command(na
         await clone.report()
         assert await list_hosts(api) == dict.fromkeys(hosts, "ok")
         assert await list_visible_domains(api, clone.bearer) == {"example.com", "staging.example.com"}
+        (original_token_id,), (clone_token_id,) = (await list_hosts(api, "token_ids")).values()
+        assert original_token_id != clone_token_id
         copied_secret = original.bearer
         await original.install()
         assert original.bearer == copied_secret
@@ -150,6 +153,38 @@ async def test_install_command_during_a_rename_leaves_an_old_row_that_can_be_rem
         assert await list_hosts(original.api) == {"shop": "ok"}
         await renamed.report()
         await original.report(status=401)
+
+
+@pytest.mark.parametrize(
+    "clone_fields", [None, {"host": "staging"}, {"machine_id": SECOND_ID}, {"host": "staging", "machine_id": ""}]
+)
+async def test_token_of_a_renamed_host_gains_a_certificate_unless_a_clone_uses_the_token(clone_fields):
+    async with open_original() as (computer, clock):
+        api = computer.api
+        computer.host = "shop"
+        await computer.report()
+        clock.at += timedelta(hours=3)
+        await computer.report()
+        assert set(await list_hosts(api)) == {"shop"}
+        await computer.report(host="nas", version="1 on shop")
+        if clone_fields:
+            await computer.report(**clone_fields)
+        first_secret = computer.bearer
+        await api.harness.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+        await computer.install("shop.example.com")
+        assert await list_visible_domains(api, computer.bearer) == {"example.com", "shop.example.com"}
+        assert ("shop.example.com" in await list_visible_domains(api, first_secret)) is (clone_fields is None)
+
+
+async def test_clone_is_not_mistaken_for_a_rename_if_an_earlier_release_has_stored_the_original():
+    async with open_original() as (original, _):
+        reports = original.api.services.hosts.reports
+        (row,) = reports.all_reports().values()
+        reports.publish_report(replace(row, senders=(), machine=None, at=row.at + 1))
+        clone = attrs.evolve(original, host="staging")
+        await clone.report()
+        await clone.install()
+        assert clone.bearer != original.bearer
 
 
 async def test_rebuilds_rollbacks_and_runs_without_root_keep_one_row():
