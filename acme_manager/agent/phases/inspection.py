@@ -115,7 +115,10 @@ async def add_safety_checks(plan_input: PlanInput, context: RunContext, verifier
 def _describe_config_reference(location: str) -> str:
     if location == SEARCH_TIMED_OUT:
         return f"{SEARCH_TIMED_OUT}: the next run searches again"
-    return f"{location} still refers to its files: configure that service to use another certificate"
+    return (
+        f"{location} still refers to its files: configure that service to use another certificate, or restore the "
+        "certificate's entry in the agent's configuration"
+    )
 
 
 async def _find_destination_still_serving(identity: str, context: RunContext) -> str:

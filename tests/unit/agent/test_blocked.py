@@ -152,7 +152,8 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS)
-    await incomplete(host, f"{enabled} still refers to its files: configure that service")
+    advice = "configure that service to use another certificate, or restore the certificate's entry"
+    await incomplete(host, f"{enabled} still refers to its files: {advice}")
     assert host.counted("client_deletions_held_back") == 1
     available.write_text(f"# {line}ssl_certificate {host.certificates}/{NAME}.crt.pem;\n")
     leaf = LeafCertificate.from_certificate(x509.load_pem_x509_certificate(host.text(f"{NAME}.crt").encode()))

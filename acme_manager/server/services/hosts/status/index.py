@@ -223,7 +223,8 @@ def _place_removable(row: HostRow) -> Mapping[str, object]:
 
 
 def _place_online_by_version(row: HostRow) -> Mapping[str, object]:
-    return {} if row.status.silent else {row.status.version: row.urgency}
+    is_destination = bool(row.report.report.delivering_host)  # its agent is counted in the row of the agent's host
+    return {} if row.status.silent or is_destination else {row.status.version: row.urgency}
 
 
 def _place_by_certificate(row: HostRow) -> Mapping[str, object]:

@@ -165,3 +165,5 @@ async def test_hosts_page_marks_outdated_agents_and_shows_the_command(monkeypatc
         assert page.id("upgrade").one("pre").text == "curl -fsS http://localhost/install/agent/upgrade | sudo sh"
         matches = (await admin.get("hosts?q=outdated+agent")).id("host-list")
         assert [row.text.split()[0] for row in matches.one("tbody").all("tr")] == ["behind"]
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="nas", version="1.9.0 on behind"))
+        assert "older than 1.10.0 on 1 host" in (await admin.get("hosts")).id("upgrade").text

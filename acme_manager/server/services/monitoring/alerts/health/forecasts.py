@@ -95,7 +95,7 @@ def _explain_host_outage(sources: ProblemSources, outage: PredictedOutage) -> Al
         refusal = find_refusal(host, sources.deps.state.tokens, sources.deps.clock.now())
         if refusal:
             return build_runbook_alert(key, refusal.reason.value, outage.host, page=page)
-    title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
+    title = f"The agent for {outage.host} is offline, or a service on that host serves an old certificate"
     return Alert(key=key, severity=Severity.WARN, title=title, page=page)
 
 
