@@ -475,7 +475,10 @@ def remove_host(
     kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
     may_ask = client.is_admin and can_prompt() and not (yes or session.is_dry_run or other_hosts)
     question = "Also revoke the host's token, which has access to certificates and private keys?"
-    if may_ask and _are_enrollment_tokens(client, kept_token_ids) and ask_yes_or_no(question, default=True):
+    is_agent_gone = host["removable"]
+    if not (is_agent_gone or revoke_tokens):
+        print_note(f"The agent for {name} may still be running. A running agent needs its token to get renewals.")
+    if may_ask and _are_enrollment_tokens(client, kept_token_ids) and ask_yes_or_no(question, default=is_agent_gone):
         revoke_tokens = True
         kept_token_ids = []
     consequence = ", and revoke its tokens" if revoke_tokens else ""

@@ -423,7 +423,7 @@ class HostReportRegistry:
             )
         if self.is_not_served(installed, certificate):
             return HostDeploymentStatus.OLD_SERVED if served and served.shown else HostDeploymentStatus.NOT_SERVED
-        is_probe_stale = served and host.oldest_report_time < self._cutoff_ms(UNVERIFIED_AFTER)
+        is_probe_stale = served and host.last_reported_at(installed) < self._cutoff_ms(UNVERIFIED_AFTER)
         if outdated or installed.unseen or is_probe_stale or host.disconnected_at:
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED

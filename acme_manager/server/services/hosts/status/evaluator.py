@@ -160,12 +160,14 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     version: str  # the agent's
     reported: datetime
-    silent: bool  # offline: it has stopped reporting
+    oldest_report_at: datetime  # earlier than `reported` if the latest report did not cover all certificates
+    silent: bool  # offline: all its agents have stopped reporting
     gone: bool  # can be dismissed; see `HostEvaluator.can_dismiss_host`
     redelivers: bool  # its agent can deliver certificates again on request
     doubled: bool  # two machines report under this name
     senders: Collection[str]  # the IDs of the tokens with which it reports
     certificates: Sequence[HostDeployment]
+    unreported: Sequence[HostDeployment]  # of an online host: lost in a rebuild, or their own agent has stopped
     foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
     undone: Sequence[str]  # manual steps that its agent has left, with the reasons
     manual_steps: Sequence[ManualStep] = ()  # the facts about `undone`
@@ -242,6 +244,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
                 self.refusal,
                 self.silent,
                 self.disconnected_at,
+                self.unreported,
                 self.problem_deployments,
                 self.deployments_without_chain,
                 self.deleted,
@@ -285,6 +288,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self.get_runbook_steps("silent")
         if self.disconnected_at:
             return self.get_runbook_steps("disconnected")
+        if self.unreported:
+            return self.get_runbook_steps("unreported certificates")
         if problems:
             faults = (fault for deployment in self.problem_deployments[:1] for fault in deployment.explaining_faults)
             fixes = (build_text_steps(punctuate(fault.message)) for fault in faults if fault.has_fix)
@@ -319,7 +324,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return Severity.BAD
         deployments = self.failed_verifications if self.silent else self.certificates
         severities = {deployment.severity for deployment in deployments}
-        is_cut_off = self.refusal or self.silent or self.disconnected_at
+        is_cut_off = self.refusal or self.silent or self.disconnected_at or self.unreported
         has_warning = is_cut_off or self.doubled or self.cloned_token_id or self.undone or self.expiring_crls
         severities.add(Severity.WARN if has_warning else Severity.GOOD)
         return min(severities, key=operator.attrgetter("rank"))
@@ -414,13 +419,14 @@ class HostEvaluator:
         is_restricted = not access.covers(OwnerData(host.owner))
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
         certificates.sort(key=attrgetter("sort_key"))
-        is_offline = self.reports.is_offline(host, visible)
+        is_offline = self.reports.is_offline(host)
         refusal = self.find_refusal(host)
         return HostStatus(
             owner=host.owner,
             name=host.report.host,
             version=host.report.version,
-            reported=from_unix_milliseconds(host.get_oldest_report_time(visible)),
+            reported=from_unix_milliseconds(host.at),
+            oldest_report_at=from_unix_milliseconds(host.get_oldest_report_time(visible)),
             silent=is_offline,
             disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
             gone=self.can_dismiss_host(host),
@@ -431,6 +437,7 @@ class HostEvaluator:
             cloned_token_id=self._find_cloned_token(host),
             senders=tuple(host.senders),
             certificates=certificates,
+            unreported=() if is_offline else self._select_unreported(host, certificates),
             foreign=() if is_restricted else host.report.foreign,
             undone=() if is_restricted else host.report.undone,
             manual_steps=() if is_restricted else host.report.list_manual_steps(),
@@ -438,6 +445,17 @@ class HostEvaluator:
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
         )
+
+    def _select_unreported(self, host: HostReport, deployments: Sequence[HostDeployment]) -> Sequence[HostDeployment]:
+        """Return the deployments that only an offline or former agent of the host has reported."""
+        if not host.earlier:
+            return ()
+        return [
+            deployment
+            for deployment in deployments
+            if deployment.use is not HostDeploymentStatus.GONE
+            and self.reports.is_offline(host, (deployment.installed,))
+        ]
 
     def _find_cloned_token(self, host: HostReport) -> str:
         """Return the ID of a host's token if a clone uses the same token, and both agents are active."""

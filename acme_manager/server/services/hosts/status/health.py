@@ -23,7 +23,10 @@ def build_certificate_outage_reason(outage: HostOutage) -> HealthReason:
         if outage.phase is OutagePhase.UNKNOWN:
             message += " The host's state is unknown: clients may already get errors."
         return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, outage.refusal.reason.value)
-    message = f"The agent on {outage.prediction.host} is offline, or a service on that host serves an old certificate."
+    if outage.is_unreported:
+        message = f"The host {outage.prediction.host} no longer reports this certificate, and gets no renewed version."
+        return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "unreported certificates")
+    message = f"The agent for {outage.prediction.host} is offline, or a service on that host serves an old certificate."
     return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "silent")
 
 

@@ -47,6 +47,7 @@ class HostOutage(msgspec.Struct, frozen=True):
     prediction: PredictedOutage
     is_revoked: bool = False  # set only for a deleted certificate
     refusal: Refusal | None = None
+    is_unreported: bool = False  # the host still reports, but not this certificate
 
     @property
     def sort_key(self) -> tuple[int, float]:
@@ -85,7 +86,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         if facts is None:
             yield from self._predict_for_deleted_certificate(key, installed)
         elif self.access.covers(facts.certificate):
-            yield from self._predict_for_certificate(installed, facts)
+            for outage in self._predict_for_certificate(installed, facts):
+                yield replace(outage, is_unreported=self._is_unreported(installed))
 
     def _predict_for_deleted_certificate(self, key: str, installed: InstalledCertificate) -> Iterator[HostOutage]:
         served = installed.served
@@ -136,6 +138,10 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         if self.refusal or self.host.disconnected_at:
             return True
         return self.host.last_reported_at(installed) < to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
+
+    def _is_unreported(self, installed: InstalledCertificate) -> bool:
+        stale_before = to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
+        return not self.host.disconnected_at and self.host.last_reported_at(installed) < stale_before <= self.host.at
 
     def _build_outage(
         self, start: datetime | None, *, certificate: str = "", crl_issuer: str = "", obstacle_suffix: str = ""

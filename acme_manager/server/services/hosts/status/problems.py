@@ -23,6 +23,7 @@ class HostProblemKind(enum.IntEnum):
     REFUSED = enum.auto()
     OFFLINE = enum.auto()
     DISCONNECTED = enum.auto()
+    UNREPORTED = enum.auto()
     DUPLICATED = enum.auto()
     CLONED = enum.auto()
     MANUAL_STEPS = enum.auto()
@@ -57,6 +58,8 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
         yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
     elif host.silent and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+    elif host.unreported:
+        yield HostFacts(host, HostProblemKind.UNREPORTED, rank=host.oldest_report_at.timestamp())
     keys_without_chain = tuple(deployment.id.key for deployment in host.deployments_without_chain)
     for key in keys_without_chain:
         yield HostFacts(

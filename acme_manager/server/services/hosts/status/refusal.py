@@ -45,9 +45,19 @@ def find_refusal(host: HostReport, tokens: ObservableTable[Token], now: datetime
     """
     refusals = [_check_token(host, token_id, tokens.get(token_id), now) for token_id in host.current_senders]
     has_overdue_agent = bool(host.earlier) and from_unix_milliseconds(host.oldest_report_time) < now - OFFLINE_AFTER
-    if all(refusals) or has_overdue_agent:
-        return next(filter(None, reversed(refusals)), None)
+    newest_first = filter(None, reversed(refusals))
+    if all(refusals):
+        return next(newest_first, None)
+    if has_overdue_agent:
+        return next((refusal for refusal in newest_first if not _is_from_before_rebuild(host, refusal.token_id)), None)
     return None
+
+
+def _is_from_before_rebuild(host: HostReport, token_id: str) -> bool:
+    """Return True for the token of a machine that another machine has replaced. No agent sends that token any more."""
+    if host.machine is None or host.machine.token_id == token_id:
+        return False
+    return any(replaced_token_id == token_id for _, replaced_token_id in host.machine.replaced)
 
 
 def is_refused_while_running(host: HostReport, refusal: Refusal | None) -> bool:

@@ -36,6 +36,7 @@ from acme_manager.server.services.state.state import ClusterState
 OFFLINE_SEARCH_TERM = "silent"
 DISCONNECTED_SEARCH_TERM = "disconnected"
 REFUSED_SEARCH_TERM = "refused"
+UNREPORTED_SEARCH_TERM = "unreported"
 
 
 class Input(enum.IntEnum):
@@ -185,6 +186,8 @@ def _build_search_text(host: HostStatus) -> str:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
     if host.disconnected_at:
         labels.add(DISCONNECTED_SEARCH_TERM)
+    if host.unreported:
+        labels.update(("certificate not reported", UNREPORTED_SEARCH_TERM))
     labels.update(deployment.label for deployment in host.certificates)
     titles = (deployment.title for deployment in host.certificates)
     return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

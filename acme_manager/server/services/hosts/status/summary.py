@@ -44,6 +44,8 @@ def _iter_problems(host: HostStatus) -> Iterator[Status]:
         yield _OFFLINE
     elif host.disconnected_at:
         yield _DISCONNECTED
+    elif host.unreported:
+        yield Status(Severity.WARN, "Certificate not reported")
     for deployment in host.failed_verifications if host.silent else host.certificates:
         if deployment.severity.needs_attention:
             yield Status(deployment.severity, deployment.label)

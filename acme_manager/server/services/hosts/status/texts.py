@@ -97,6 +97,12 @@ def describe_unverified_reasons(hosts: Sequence[HostStatus]) -> str:
     )
 
 
+def describe_unreported_certificates(hosts: Sequence[HostStatus]) -> str:
+    """Return the sentence that names the certificates which no agent of these hosts reports any more."""
+    titles = dict.fromkeys(deployment.title for host in hosts for deployment in host.unreported)
+    return f"This affects {format_truncated_name_list(titles)}."
+
+
 def _format_host_messages(hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[str]]) -> str:
     """Return a line for each selected message. A line names its hosts, unless it applies to all hosts."""
     hosts_by_line = dict[str, set[str]]()

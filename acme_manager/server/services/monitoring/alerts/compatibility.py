@@ -106,6 +106,8 @@ def list_former_host_problem_keys(facts: HostFacts) -> tuple[str, ...]:
 
 def _get_stored_kind(facts: HostFacts) -> HostProblemKind:
     """Return the kind in a problem's keys. Earlier releases reported a refused agent as disconnected or offline."""
+    if facts.kind is HostProblemKind.UNREPORTED:  # earlier releases reported the whole host as offline
+        return HostProblemKind.OFFLINE
     if facts.kind is not HostProblemKind.REFUSED:
         return facts.kind
     return HostProblemKind.DISCONNECTED if facts.host.runs_as_service else HostProblemKind.OFFLINE

@@ -65,6 +65,20 @@ async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("is_agent_gone", [True, False])
+async def test_host_removal_keeps_the_token_of_an_active_agent_by_default(monkeypatch, is_agent_gone):
+    for module in ("commands.host", "output"):
+        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, default=False, **_: default or question.startswith("Remove"))
+    evaluator = "acme_manager.server.services.hosts.status.evaluator.HostEvaluator"
+    monkeypatch.setattr(f"{evaluator}.can_dismiss_host", lambda *_: is_agent_gone)
+    async with open_cli() as cli:
+        [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
+        await cli.run(f"host remove {HOST}")
+        assert (token_id not in await cli.text("token list")) is is_agent_gone
+
+
+@pytest.mark.exhaustive
 async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
     for module in ("commands.host", "output"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)

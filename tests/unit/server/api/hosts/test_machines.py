@@ -12,7 +12,9 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.machine_id import derive_machine_id
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.record import encode_host_report
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.hosts.disconnects import run_detector
@@ -195,6 +197,60 @@ async def test_rebuilds_rollbacks_and_runs_without_root_keep_one_row():
             await original.report(machine_id=machine_id)
             assert await list_hosts(original.api) == {"web": "ok"}
         await original.report(status=400, machine_id="0" * 32)
+
+
+def build_served_entries(api, *domains):
+    certificates = [api.harness.state.certificates.get(f"alice/test/{domain}") for domain in domains]
+    return [
+        {
+            "issuer": "test",
+            "domain": certificate.domain,
+            "fingerprint": certificate.fingerprint,
+            "check": "localhost:443",
+            "served": {"ok": True, "serial": certificate.serial},
+        }
+        for certificate in certificates
+    ]
+
+
+@pytest.mark.parametrize("fix", ["install", "remove", "start second agent"])
+async def test_host_that_reports_fewer_certificates_is_online_and_the_advice_ends_its_alert(fix):
+    async with open_original() as (original, clock):
+        api = original.api
+        (old_token_id,) = (await list_hosts(api, "token_ids"))["web"]
+        await api.harness.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+        live = Computer(api, machine_id=FIRST_ID if fix == "start second agent" else SECOND_ID)
+        await live.install("shop.example.com")
+        entries = build_served_entries(api, "shop.example.com")
+        clock.at += timedelta(days=8)
+        await live.report(certificates=entries)
+        if fix == "remove":
+            api.harness.state.tokens.remove(old_token_id)
+        lost = api.harness.state.certificates.get("alice/test/example.com")
+        if fix == "install":  # the host misses a renewal
+            api.harness.state.publish_certificate(replace(lost, fingerprint="ab" * 32))
+
+        entry = get_runbook_entry("unreported certificates")
+        assert await list_hosts(api) == {"web": "attention"}
+        assert await list_hosts(api, "reported_at") == {"web": format_rfc3339(clock.at)}
+        assert await list_alert_titles(api) == [entry.format_title("web")]
+        alerts = await api.client.get("/api/v1/alerts", headers=ADMIN)
+        assert "This affects example.com." in await alerts.get_data(as_text=True)
+        health = await api.client.get("/api/v1/health", headers=ADMIN)
+        assert "is offline" not in await health.get_data(as_text=True)
+        shop = api.harness.state.certificates.get("alice/test/shop.example.com")
+        assert list(api.services.hosts.reports.hosts_by_deployment_state(shop)) == [HostDeploymentStatus.CURRENT]
+
+        if fix == "install":
+            await live.install("example.com")
+            entries += build_served_entries(api, "example.com")
+        elif fix == "remove":
+            await api.client.delete("/api/v1/hosts/alice/web", headers=ADMIN)
+        else:
+            await original.report()
+        await live.report(certificates=entries)
+        assert await list_hosts(api) == {"web": "ok"}
+        assert await list_alert_titles(api) == []
 
 
 async def test_hosts_with_a_shared_token_are_listed_by_name():

@@ -123,6 +123,7 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
             installed_certificate("b.example"),
         )
         take = api.services.hosts.reports.accept_report
+        api.harness.state.publish_certificate(certificate("a.example"))
         take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
         api.services.hosts.reports.mark_offline_hosts()

@@ -61,6 +61,8 @@ class ClockCauses:
 def _is_host_fine_at(facts: HostFacts, time: datetime) -> bool:
     if facts.kind is HostProblemKind.CRL:
         return all(time < crl.warning_at for crl in facts.host.crls if crl.issuer in facts.details)
+    if facts.kind is HostProblemKind.UNREPORTED:
+        return time < facts.host.oldest_report_at + OFFLINE_AFTER
     return facts.kind is HostProblemKind.OFFLINE and time < facts.host.reported + OFFLINE_AFTER
 
 

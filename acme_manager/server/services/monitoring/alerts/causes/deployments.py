@@ -55,6 +55,7 @@ class DeploymentCauses:
         self._installation = installation
         self._certificates: dict[str, tuple[str, CertificateCase]] = {}  # with the problem's key, by certificate
         self._stopped_agents: dict[str, str] = {}  # by the host's alert key
+        self._unreported: dict[tuple[str, str], str] = {}  # by the host's alert key and the certificate key
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
@@ -71,18 +72,24 @@ class DeploymentCauses:
         elif isinstance(facts, DownloadStatus):
             self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
         elif isinstance(facts, HostFacts):
-            if facts.kind in _STOPPED_AGENT_KINDS:
-                self._stopped_agents[facts.host.alert_key] = problem.key
-            if facts.kind is HostProblemKind.MANUAL_STEPS:
-                self._manual_steps[facts.host.alert_key] = problem.key
-            if facts.kind is HostProblemKind.MISSING_CHAIN:
-                self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
-            elif facts.certificate_key:
-                self._deployments[facts.certificate_key][facts.host.name] = problem
-            if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
-                self._add_faulty_host(problem.key, facts)
-            if facts.kind is HostProblemKind.DELETED:
-                self._deletions.setdefault(facts.certificate_key, problem.key)
+            self._add_host_problem(problem, facts)
+
+    def _add_host_problem(self, problem: Problem, facts: HostFacts) -> None:
+        if facts.kind in _STOPPED_AGENT_KINDS:
+            self._stopped_agents[facts.host.alert_key] = problem.key
+        if facts.kind is HostProblemKind.UNREPORTED:
+            for deployment in facts.host.unreported:
+                self._unreported[facts.host.alert_key, deployment.id.key] = problem.key
+        if facts.kind is HostProblemKind.MANUAL_STEPS:
+            self._manual_steps[facts.host.alert_key] = problem.key
+        if facts.kind is HostProblemKind.MISSING_CHAIN:
+            self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
+        elif facts.certificate_key:
+            self._deployments[facts.certificate_key][facts.host.name] = problem
+        if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
+            self._add_faulty_host(problem.key, facts)
+        if facts.kind is HostProblemKind.DELETED:
+            self._deletions.setdefault(facts.certificate_key, problem.key)
 
     def find_host_cause(self, facts: HostFacts) -> str:
         """Return the cause of a host's problem."""
@@ -147,7 +154,10 @@ class DeploymentCauses:
     def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
         if host.refusal:  # no other repair can be delivered or verified
             return self._stopped_agents.get(host.alert_key, "")
-        if not (host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates):
+        unreported = self._unreported.get((host.alert_key, certificate_key))
+        if not (
+            unreported or host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates
+        ):
             return ""
         deployment = self._get_deployment(host, certificate_key)
         if deployment.installed.is_server_version_refused(host.manual_steps):
@@ -156,7 +166,7 @@ class DeploymentCauses:
         steps = [step for step in host.manual_steps if step.certificate == identity]
         if deployment.use is HostDeploymentStatus.NOT_INSTALLED:
             fetches = (step for step in steps if step.is_failed_fetch)
-            return self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, fetches)
+            return unreported or self._stopped_agents.get(host.alert_key) or self._find_failed_step(host, fetches)
         cause = self._find_rejected_certificate(deployment)
         if not cause and deployment.use is HostDeploymentStatus.OLD_SERVED:
             return self._find_failed_step(host, (step for step in steps if step.code in _OLD_VERSION_CAUSES))

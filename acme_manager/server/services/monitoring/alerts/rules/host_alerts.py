@@ -44,12 +44,14 @@ from acme_manager.server.services.hosts.status.row import (
     DISCONNECTED_SEARCH_TERM,
     OFFLINE_SEARCH_TERM,
     REFUSED_SEARCH_TERM,
+    UNREPORTED_SEARCH_TERM,
     HostRow,
 )
 from acme_manager.server.services.hosts.status.texts import (
     append_probe_errors,
     describe_deployment_problems,
     describe_fixes,
+    describe_unreported_certificates,
     describe_unverified_reasons,
     format_faults,
     get_general_steps,
@@ -71,7 +73,13 @@ _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
 _MAX_GROUPS_PER_KIND_AND_REQUEST = 100
 _MAX_CACHE_AGE = timedelta(hours=1)  # time alone moves an outage into the forecast's horizon
 _KINDS_THAT_STOP_DEPLOYMENTS = frozenset(
-    {HostProblemKind.OUTDATED, HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED}
+    {
+        HostProblemKind.OUTDATED,
+        HostProblemKind.OFFLINE,
+        HostProblemKind.DISCONNECTED,
+        HostProblemKind.REFUSED,
+        HostProblemKind.UNREPORTED,
+    }
 )
 
 
@@ -334,6 +342,17 @@ def _build_disconnected_alert(group: _HostGroup) -> Alert:
     )
 
 
+def _build_unreported_alert(group: _HostGroup) -> Alert:
+    return build_runbook_alert(
+        "hosts with unreported certificates",
+        "unreported certificates",
+        _format_names(group),
+        reason=describe_unreported_certificates(group.hosts),
+        since=group.hosts[0].oldest_report_at,
+        page=_build_group_url(group, UNREPORTED_SEARCH_TERM),
+    )
+
+
 def _build_refused_alert(group: _HostGroup) -> Alert:
     (reason,) = group.details
     page = _build_group_url(group, REFUSED_SEARCH_TERM)
@@ -389,6 +408,7 @@ _ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
     HostProblemKind.REFUSED: _build_refused_alert,
     HostProblemKind.OFFLINE: _build_offline_alert,
     HostProblemKind.DISCONNECTED: _build_disconnected_alert,
+    HostProblemKind.UNREPORTED: _build_unreported_alert,
     HostProblemKind.DUPLICATED: _build_duplicated_alert,
     HostProblemKind.CLONED: _build_cloned_alert,
     HostProblemKind.MANUAL_STEPS: _build_manual_steps_alert,
