@@ -22,6 +22,7 @@ from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_fo
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
 from tests.integration.agent.printed_lines import read_printed_lines
 from tests.integration.site import eventually
+from tests.support import closing_check
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 
 pytestmark = pytest.mark.starts_first
@@ -172,6 +173,12 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
             host.renew_and_expect_handshakes(*CASES[target].endpoints)
             machine.run("acme-manager-client setup --undo --yes; [ ! -e /etc/acme-manager/token ]")
             machine.run("rm -r /var/lib/acme-manager-client")
+            closing_check.allow(
+                "old_served",
+                "alert",
+                about="serves an outdated certificate",
+                reason="the undone services keep running, and get no renewal until their second installation",
+            )
 
         host.append(f"{DROP_INS}/sandbox.conf", "[Service]\nReadOnlyPaths=/etc/ssl /opt")
         machine.run("systemctl daemon-reload")
