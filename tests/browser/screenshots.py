@@ -106,7 +106,12 @@ def _reduce_palette(picture: Image.Image) -> Image.Image:
     covering = picture.quantize(128, Image.Quantize.MAXCOVERAGE).getpalette() or []
     palette = Image.new("P", (1, 1))
     palette.putpalette(common + covering)
-    return picture.quantize(palette=palette, dither=Image.Dither.NONE)
+    reduced = picture.quantize(palette=palette, dither=Image.Dither.NONE)
+    # Pillow rounds each colour before the lookup, which can tint a whole background.
+    exact_indexes = {colour: index for index, (_, colour) in enumerate(counted[:128])}
+    pixels = zip(picture.get_flattened_data(), reduced.get_flattened_data(), strict=True)
+    reduced.putdata([exact_indexes.get(colour, nearest_index) for colour, nearest_index in pixels])
+    return reduced
 
 
 if __name__ == "__main__":
