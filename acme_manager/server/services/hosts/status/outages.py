@@ -140,6 +140,10 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         return self.host.last_reported_at(installed) < to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
 
     def _is_unreported(self, installed: InstalledCertificate) -> bool:
+        """Return True if the host still reports, but has left out a certificate for `UNVERIFIED_AFTER`.
+
+        As for a host that stops reporting, the outage is predicted first. The alert follows after `OFFLINE_AFTER`.
+        """
         stale_before = to_unix_milliseconds(self.now - UNVERIFIED_AFTER)
         return not self.host.disconnected_at and self.host.last_reported_at(installed) < stale_before <= self.host.at
 
