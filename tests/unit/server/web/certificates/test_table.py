@@ -291,6 +291,8 @@ async def test_empty_list_links_to_visible_failed_requests(monkeypatch) -> None:
             await api.services.certificates.actions.request(build_administrator_token("bob"), certificate_params())
         await trio.testing.wait_all_tasks_blocked()
         browser = await administrator(api)
-        (link,) = (await browser.get("certificates")).id("failed-requests").all("a")
+        (line,) = (await browser.get("certificates")).id("failed-requests").all("p")
+        assert line["class"] == "exact", "a note would capitalize the domain"
+        (link,) = line.all("a")
         assert "the CA refuses" in (await browser.get(link["href"])).text
         assert not (await (await owner(api)).get("certificates")).id("failed-requests").all("a")
