@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from scripts.packages.system import DebianContainer
-from tests.integration.agent.booted_machine import ROOT, booted_machine
+from tests.integration.agent.booted_machine import ROOT, SHOW_CHECKOUT_SCRIPT, booted_machine
 from tests.support.namespace_hosts import open_hosts, why_no_hosts
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
@@ -22,6 +22,7 @@ SETTLE_TIMEOUT_SECONDS = 3 * WAIT_TIMEOUT_SECONDS  # some workers of the server 
 _INSTALL_SCRIPT = f"""
 ln -sf {sys.prefix}/bin/acme-manager* /usr/bin/
 cp {ROOT}/config/systemd/*.service {ROOT}/config/systemd/*.socket /etc/systemd/system/
+{SHOW_CHECKOUT_SCRIPT}
 cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
 systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
 install -d -m 2750 -g acme-manager /etc/acme-manager

@@ -16,6 +16,18 @@ from tests.support.program import find_program
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "config/systemd/acme-manager-client.service"
+_CHECKOUT_FOLDERS = sorted({str(ROOT), sys.prefix, sys.base_prefix} - {"/usr"})  # may be on other disks
+# These units hide /home, /root and /tmp, where the checkout or its Python may be.
+SHOW_CHECKOUT_SCRIPT = f"""
+for unit in acme-manager acme-manager-backup acme-manager-client-relay; do
+    mkdir -p /etc/systemd/system/$unit.service.d
+    cat >/etc/systemd/system/$unit.service.d/checkout.conf <<END
+[Service]
+ProtectHome=tmpfs
+BindReadOnlyPaths={" ".join(_CHECKOUT_FOLDERS)}
+END
+done
+"""
 
 
 class _CheckedContainer(DebianContainer):
@@ -36,13 +48,12 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
     root = tmp_path / "root"
     root.mkdir()
     mounted = ("unshare", "--mount", "sh", "-ec", 'mount --bind / "$0"; exec "$@"', str(root))
-    ours = {str(ROOT), sys.prefix, sys.base_prefix} - {"/usr"}  # may be on other disks
     options = [
         "--system-call-filter=fanotify_init fanotify_mark",
         "--volatile=overlay",
         "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
         f"--bind={tmp_path}:/srv",
-        *(f"--bind-ro={folder}" for folder in sorted(ours)),
+        *(f"--bind-ro={folder}" for folder in _CHECKOUT_FOLDERS),
         *nspawn_options,
     ]
     with boot_container(

@@ -10,7 +10,13 @@ import pytest
 from acme_manager.agent.relay.settings import SETTINGS_FILE
 from acme_manager.agent.setup.challenges.relay_service import RELAY_SERVICE
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
-from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
+from tests.integration.agent.booted_machine import (
+    ROOT,
+    SHOW_CHECKOUT_SCRIPT,
+    UNIT,
+    booted_machine,
+    wait_for_shell_condition,
+)
 from tests.integration.agent.machine_server import open_machine_server
 
 pytestmark = pytest.mark.starts_first
@@ -18,6 +24,7 @@ pytestmark = pytest.mark.starts_first
 PREPARE = f"""
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
 cp {UNIT.parent}/acme-manager-client* /usr/lib/systemd/system/
+{SHOW_CHECKOUT_SCRIPT}
 echo "127.0.0.1 localhost $(hostname)" >/etc/hosts
 mkdir -p /usr/lib/acme-manager-client
 for script in set-up compile; do ln -sf /bin/true /usr/lib/acme-manager-client/$script; done
