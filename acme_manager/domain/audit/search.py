@@ -13,7 +13,7 @@ from acme_manager.domain.audit.entries import (
     AuditRecord,
     with_typed_fields,
 )
-from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.names import fold_for_search, normalize_for_search
 
 # Short words occur in hashes by chance.
 _SEARCHED_FIELDS = tuple(name for name in AUDIT_TEXT_FIELDS if name not in {"id", "sha256", "sha1", *TYPED_FIELDS})
@@ -75,5 +75,5 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _matches_query_text(self, entry: AuditRecord) -> bool:
-        query = self.q.casefold()
+        query = fold_for_search(self.q)
         return any(query in normalize_for_search(getattr(entry, name)) for name in _SEARCHED_FIELDS)

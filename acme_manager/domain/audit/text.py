@@ -18,7 +18,7 @@ from acme_manager.domain.audit.entries import (
     with_typed_fields,
 )
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.certificates.names import fold_for_search, normalize_for_search
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.text.search import parse_pasted_host_names, parse_pasted_identifiers
@@ -185,9 +185,9 @@ class AuditTextFilter:
     """Matches the free text, actor and object filters against an entry's stored fields and its displayed words."""
 
     def __init__(self, *, text: str, actor: str, object: str, token_names: Mapping[str, str]) -> None:
-        self._text = text.casefold()
-        self._actor = actor.casefold()
-        self._object = object.casefold()
+        self._text = fold_for_search(text)
+        self._actor = fold_for_search(actor)
+        self._object = fold_for_search(object)
         self._token_names = token_names
         self._identifiers = parse_pasted_identifiers(text)
         self._host_names = parse_pasted_host_names(text)
@@ -219,7 +219,7 @@ class AuditTextFilter:
     def _matches_text(self, entry: AuditRecord) -> bool:
         displayed = "\n".join((format_audit_title(entry), get_audit_result(entry)[1], format_audit_detail(entry)))
         return (
-            self._text in displayed.casefold()
+            self._text in fold_for_search(displayed)
             or self._field_search.matches(entry)
             or self._names_identifier(entry)
             or any(is_name_covered(entry.names.split(), name) for name in self._host_names)
@@ -233,7 +233,7 @@ def _matches_actor(entry: AuditRecord, text: str) -> bool:
     names = [entry.actor, entry.purpose, entry.actor_token_name, entry.on_behalf_of]
     if entry.account_token_id:
         names.append(f"token {entry.account_token_id}")
-    if text in "\n".join(names).casefold():
+    if text in fold_for_search("\n".join(names)):
         return True
     labels = [
         format_audit_actor(entry),
@@ -247,7 +247,7 @@ def _matches_actor(entry: AuditRecord, text: str) -> bool:
     creator, is_token, _ = entry.on_behalf_of.rpartition(" (token ")
     if is_token:
         labels.append(format_actor_name("API token", creator.partition(", ")[0]))
-    return text in map(str.casefold, labels)
+    return text in map(fold_for_search, labels)
 
 
 def _find_detail_prefix(entry: AuditRecord) -> str:

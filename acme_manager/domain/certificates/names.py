@@ -283,9 +283,15 @@ def domain_to_unicode(name: str) -> str:
     return ".".join(map(_decode_idna_label, name.split("."))) if "xn--" in name.lower() else name
 
 
+def fold_for_search(text: str) -> str:
+    """Return a query or a searched text without differences in case or in how accented letters are encoded."""
+    decomposed = unicodedata.normalize("NFD", text)  # as Unicode's canonical caseless match requires
+    return unicodedata.normalize("NFC", decomposed.casefold())
+
+
 def normalize_for_search(text: str) -> str:
     """Return a text for searching: case-folded, and with names both in Unicode and as A-labels."""
-    folded = unicodedata.normalize("NFC", text).casefold()
+    folded = fold_for_search(text)
     return (
         f"{folded}\n{_A_LABEL.sub(lambda match: _decode_idna_label(match[0]), folded).casefold()}"
         if "xn--" in folded

@@ -8,13 +8,12 @@ import string
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from unicodedata import normalize
 
 import msgspec
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.key_types import KEY_TYPE_PATTERN, recognize_key_type
-from acme_manager.domain.certificates.names import clean_pasted_name, normalize_name
+from acme_manager.domain.certificates.names import clean_pasted_name, fold_for_search, normalize_name
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
@@ -152,7 +151,7 @@ def is_unique_identifier(identifiers: AbstractSet[str]) -> bool:
 
 
 def _fold_pasted_text(text: str) -> str:
-    return _INVISIBLE_MARKS.sub("", normalize("NFC", text).casefold())
+    return _INVISIBLE_MARKS.sub("", fold_for_search(text))
 
 
 def _split_words(text: str) -> list[str]:

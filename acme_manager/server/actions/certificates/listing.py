@@ -18,7 +18,12 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, FieldUsage, list_fields_with_usage
 from acme_manager.domain.certificates.field_filter import CertificateFieldFilter
 from acme_manager.domain.certificates.labels import matches_label_filter, parse_label_filter, parse_labels
-from acme_manager.domain.certificates.names import clean_pasted_name, normalize_for_search, normalize_name
+from acme_manager.domain.certificates.names import (
+    clean_pasted_name,
+    fold_for_search,
+    normalize_for_search,
+    normalize_name,
+)
 from acme_manager.domain.text.go_json import JsonFragments
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.domain.times import parse_go_time
@@ -182,7 +187,7 @@ class CertificateListRequest:
         self.issuer = query.issuer
         self.domain = clean_pasted_name(query.domain)
         self.name = query.name
-        self.q = query.q.casefold()
+        self.q = fold_for_search(query.q)
         self.serials = words[0] if len(words) == 1 else ()  # serial numbers that `q` may mean, in stored form
         self.labels = parse_label_filter(query.label)
         self.sort = query.sort.removeprefix("-")

@@ -111,6 +111,7 @@ async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed:
         ("?issuer=a&domain=Old.Example", ["a/Old.Example"]),
         ("?domain=no%20name", []),
         ("?q=M%C3%BCnch", ["a/xn--mnchen-3ya.example"]),
+        ("?q=Mu%CC%88nch", ["a/xn--mnchen-3ya.example"]),  # a combining accent, as in file names on macOS
         ("?q=xn--mnch", ["a/xn--mnchen-3ya.example"]),
     ],
 )
