@@ -43,6 +43,7 @@ async def complete(line, **environ):
     return [item.removeprefix("plain,") for item in result.stdout.split()]
 
 
+@pytest.mark.exhaustive
 async def test_aliases_output_format_and_identity():
     async with open_cli() as cli:
         for line in ("certs ls -o json", "-ojson certificates list --timeout 5m", "cert ls --output=json"):
@@ -110,6 +111,7 @@ def test_days_are_never_rounded_and_numbers_keep_their_unit():
         Duration()("30")
 
 
+@pytest.mark.exhaustive
 async def test_window_in_days_is_stored_as_every_release_reads_it():
     async with open_cli() as cli:
         await cli.run("token create --owner shop --name ci --scope read --rate-limit-window 1d")

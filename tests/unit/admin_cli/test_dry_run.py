@@ -130,6 +130,7 @@ async def test_dry_run_of_accept_storage_lists_what_storage_lacks(tmp_path):
             assert f"Lost: certificate {key}" in await Cli(scene, server.url).text("cluster accept-storage --dry-run")
 
 
+@pytest.mark.exhaustive
 async def test_dry_run_fails_for_an_object_that_does_not_exist(tmp_path):
     with capture_logs():
         async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:

@@ -27,6 +27,7 @@ def parse(name, command, *options):
     return command.make_context(name, [*arguments, *options])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("value", ["", " "])
 def test_destructive_commands_refuse_an_empty_selection(value):
     for name, command in list_commands():

@@ -34,6 +34,7 @@ def list_invocations(script: str) -> list[list[str]]:
     return invocations
 
 
+@pytest.mark.exhaustive
 def test_every_help_has_an_example_of_its_command_and_all_examples_parse():
     assert len(COMMANDS) > 100
     for command in COMMANDS:
@@ -47,6 +48,7 @@ def test_every_summary_is_a_sentence():
         assert get_summary(context.command).endswith("."), context.command_path
 
 
+@pytest.mark.exhaustive
 def test_no_command_ignores_a_repeated_option():
     for context in walk_commands():
         for option in context.command.params:

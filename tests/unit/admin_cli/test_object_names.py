@@ -71,6 +71,7 @@ async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch)
         assert len(tested) > 25
 
 
+@pytest.mark.exhaustive
 async def test_id_never_selects_another_certificate_with_that_domain():
     async with open_cli() as cli:
         await cli.run(f"certificate request other.shop.example --name shop/{DOMAIN} --issuer test")

@@ -100,6 +100,7 @@ async def test_every_output_option_keeps_a_private_key(monkeypatch):
         assert (await run(site, "token list --json")).stdout == tokens
 
 
+@pytest.mark.exhaustive
 async def test_only_the_secret_of_another_token_is_backed_up():
     async with open_site() as site:
         await site.apply(FILE, "--token-dir", "tokens")

@@ -57,6 +57,7 @@ async def test_unreadable_files_are_reported(host: Host) -> None:
     await incomplete(host, "the installed files can't be read", pull_only=True)
 
 
+@pytest.mark.exhaustive
 async def test_inaccessible_certificate_does_not_block_the_others(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def source(paths: CertificatePaths, public: Path) -> Path:
         if public.name.startswith("other"):
@@ -97,6 +98,7 @@ async def test_a_backup_that_is_due_does_not_hide_files_that_can_not_be_read(hos
     await incomplete(host, "the installed files can't be read")
 
 
+@pytest.mark.exhaustive
 async def test_rolled_back_version_is_reported(host: Host) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
@@ -108,6 +110,7 @@ async def test_rolled_back_version_is_reported(host: Host) -> None:
     await incomplete(host, "rolled back because post_cmd_run failed")
 
 
+@pytest.mark.exhaustive
 async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
@@ -117,6 +120,7 @@ async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(h
     assert len(host.server.stored) == 3
 
 
+@pytest.mark.exhaustive
 async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
@@ -128,6 +132,7 @@ async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
 
 
+@pytest.mark.exhaustive
 async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -136,6 +141,7 @@ async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -
     assert NAME in host.server.stored
 
 
+@pytest.mark.exhaustive
 async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +175,7 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     assert (NAME in host.server.stored, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
 
+@pytest.mark.exhaustive
 async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

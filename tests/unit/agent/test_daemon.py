@@ -81,6 +81,7 @@ async def test_result_of_the_last_run_is_sent_to_systemd(host: Host, tmp_path: P
     assert [next(iter(message)) for message in messages[2:]] == ["RELOADING", "READY", "STOPPING"]
 
 
+@pytest.mark.exhaustive
 async def test_reload_forces_a_retry_once_a_server_responds(
     host: Host, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
@@ -101,6 +102,7 @@ async def test_reload_forces_a_retry_once_a_server_responds(
     assert runs == [True, False, False, False, True, False]
 
 
+@pytest.mark.exhaustive
 async def test_edit_ends_the_backoff_of_one_service_and_a_signal_that_of_all(host: Host, monkeypatch) -> None:
     run_command = AsyncMock(return_value="'docker' exited with code 1")
     monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)

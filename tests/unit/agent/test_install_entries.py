@@ -148,6 +148,7 @@ async def test_installed_bundle_gets_its_chain_file_with_the_next_version(host: 
     assert host.text("shared.ca.crt")
 
 
+@pytest.mark.exhaustive
 async def test_rolled_back_version_with_an_added_chain_is_not_installed_again(host: Host) -> None:
     pem = await issue(host)
     entry = INSTALL | {"bundle": True}
@@ -173,6 +174,7 @@ async def test_unreadable_or_ambiguous_certificate_is_reported_at_once(
     assert "--install" in (await host.run()).problems[0]
 
 
+@pytest.mark.exhaustive
 async def test_search_timeout_keeps_the_files_and_blames_no_service(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -67,6 +67,7 @@ def refuse_first_key(monkeypatch):
     return refused
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("installed_before", [True, False])
 async def test_a_refused_key_is_replaced_in_the_same_run(host, monkeypatch, installed_before):
     host.configure(WWW)

@@ -49,6 +49,7 @@ async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_ho
     assert list(host.server.stored) == [STAYING]
 
 
+@pytest.mark.exhaustive
 async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
@@ -60,6 +61,7 @@ async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -
     assert NAME in host.server.stored
 
 
+@pytest.mark.exhaustive
 async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     host.server.losing_answers = True
@@ -70,6 +72,7 @@ async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) ->
     assert list(host.server.stored) == [STAYING]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
@@ -117,6 +120,7 @@ async def test_certificate_stays_while_another_host_may_use_it(host: Host, other
     assert list(host.server.stored) == [STAYING]
 
 
+@pytest.mark.exhaustive
 async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -130,6 +134,7 @@ async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -
     assert f"lists '{STAYING}' in its place" in problem
 
 
+@pytest.mark.exhaustive
 async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()

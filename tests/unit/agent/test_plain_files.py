@@ -73,6 +73,7 @@ async def test_links_become_plain_files_and_plain_files_links(host: Host) -> Non
         assert await actions(host) == {"keep"}
 
 
+@pytest.mark.exhaustive
 async def test_version_is_rolled_back_when_the_command_fails(host: Host) -> None:
     host.configure({**WWW, "rollback": True}, certificate_plain_files=True)
     await host.run()
@@ -107,6 +108,7 @@ async def test_manually_edited_file_is_replaced_and_kept_for_rollback(host: Host
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [True, False])
 async def test_empty_files_are_placeholders_for_mounts(host: Host, plain: bool) -> None:
     (host.certificates / "ca").mkdir(parents=True)

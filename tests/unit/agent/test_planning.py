@@ -141,6 +141,7 @@ def beside(state: OtherConfigStatus) -> Changes:
 ORPHAN = beside(OtherConfigStatus.GONE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("expected", "reason", "changes"),
     [

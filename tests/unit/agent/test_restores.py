@@ -57,6 +57,7 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
     assert "renew" not in host.server.calls[calls:]
 
 
+@pytest.mark.exhaustive
 async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
@@ -71,6 +72,7 @@ async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host:
     assert read_installed_pair(host)[0] == latest
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("pull_only", [False, True])
 async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(host: Host, *, pull_only: bool) -> None:
     host.configure(WWW, backup=True)
@@ -114,6 +116,7 @@ async def test_lost_move_is_reported_instead_of_renewing_at_the_former_issuer(ho
     assert read_installed_pair(host)[0] == moved.cert
 
 
+@pytest.mark.exhaustive
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()

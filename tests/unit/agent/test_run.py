@@ -95,6 +95,7 @@ async def test_key_survives_a_lost_create_response(host: Host) -> None:
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 async def test_new_key_survives_a_lost_update_response(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -166,6 +167,7 @@ async def test_nothing_changes_while_the_server_is_down(host: Host) -> None:
     assert host.counted("client_server_unreachable") == 1
 
 
+@pytest.mark.exhaustive
 async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
@@ -179,6 +181,7 @@ async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     assert host.counted("local_certificate_deleted_total") == 2
 
 
+@pytest.mark.exhaustive
 async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -242,6 +245,7 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
     assert NAME not in host.server.stored
 
 
+@pytest.mark.exhaustive
 async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -267,6 +271,7 @@ async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(h
     assert read_installed_pair(host) != before
 
 
+@pytest.mark.exhaustive
 async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host) -> None:
     host.configure({**WWW, "rollback": True})
     await host.run()
@@ -282,6 +287,7 @@ async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host)
     assert read_installed_pair(host) != before
 
 
+@pytest.mark.exhaustive
 async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -333,6 +339,7 @@ async def test_without_rollback_the_new_version_stays_and_is_reported(host: Host
     read_installed_pair(host)
 
 
+@pytest.mark.exhaustive
 async def test_failed_pre_command_blocks_server_changes_but_not_renewals(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -356,6 +363,7 @@ async def test_commands_run_for_what_was_installed_though_something_else_failed(
     assert hook_log.read_text() == f"{NAME}\n"
 
 
+@pytest.mark.exhaustive
 async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) -> None:
     host.configure(WWW)
     host.server.others = {"theirs": ""}
@@ -394,6 +402,7 @@ async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: boo
     assert host.server.calls == ["create", "update"]
 
 
+@pytest.mark.exhaustive
 async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
@@ -451,6 +460,7 @@ async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsy
     assert foreign.exists()
 
 
+@pytest.mark.exhaustive
 async def test_fingerprint_mismatch_is_installed_once_and_reported(host: Host) -> None:
     hook_log = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c 'echo x >> {hook_log}'")
@@ -524,6 +534,7 @@ async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> N
         assert (b"pbeWithSHA1And3-KeyTripleDES-CBC" in process.stderr) is ("pkcs12_legacy" in changed)
 
 
+@pytest.mark.exhaustive
 async def test_existing_key_format_is_preserved(host: Host) -> None:
     old, new = "-----BEGIN EC PRIVATE KEY-----", "-----BEGIN PRIVATE KEY-----"
     entry = {**WWW, "formats": ["combined"], "key_renewal": "renew"}
@@ -601,6 +612,7 @@ async def test_backup_only_mode_stores_the_key_despite_interruptions(host: Host)
     assert host.server.calls == ["create"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_an_earlier_release", [False, True])
 async def test_installed_certificates_are_backed_up_when_backups_are_enabled(
     host: Host, *, by_an_earlier_release: bool
@@ -651,6 +663,7 @@ async def test_each_run_reports_the_installed_certificates(host: Host) -> None:
     assert len(host.server.reports) == len(changes)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("flags", [{"max_deletions": "0"}, {}])
 async def test_certificate_lost_by_the_server_is_requested_again(host: Host, flags: dict[str, Any]) -> None:
     host.configure(WWW)
@@ -703,6 +716,7 @@ async def test_another_file_extension_renames_the_files_and_costs_no_order(host:
     assert (host.text(f"{NAME}.pem"), host.server.calls) == (key, ["create"])
 
 
+@pytest.mark.exhaustive
 async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Host) -> None:
     host.configure(OTHER)
     await host.run()
@@ -715,6 +729,7 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
         assert host.text("ca/other.example.com.crt") == host.server.stored["ca/other.example.com"].cert
 
 
+@pytest.mark.exhaustive
 async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -736,6 +751,7 @@ async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -
     assert host.server.revoked == ["www.example.com"]
 
 
+@pytest.mark.exhaustive
 async def test_replaced_certificate_is_revoked_after_a_crash_before_the_state_was_saved(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

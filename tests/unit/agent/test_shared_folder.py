@@ -139,6 +139,7 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     assert CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
 
 
+@pytest.mark.exhaustive
 async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, run_host: Callable[..., Any]) -> None:
     await run_host("a")
     await run_host("b")

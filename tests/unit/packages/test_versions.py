@@ -4,6 +4,7 @@ import re
 import subprocess
 from itertools import pairwise
 
+import pytest
 import yaml
 from packaging.version import Version
 
@@ -30,6 +31,7 @@ def commit_version(repository, version):
     return derive_version(repository, "HEAD")
 
 
+@pytest.mark.exhaustive
 def test_only_the_commit_that_sets_a_version_is_the_release(tmp_path):
     builds = [commit_version(tmp_path, version) for version in ("1.1.0+dev", "1.2.0", "1.2.0", "1.2.0+dev", "1.3.0")]
     assert [build.partition(".g")[0] for build in builds] == ["1.1.0+1", "1.2.0", "1.2.0+3", "1.2.0+4", "1.3.0"]
@@ -38,6 +40,7 @@ def test_only_the_commit_that_sets_a_version_is_the_release(tmp_path):
         assert is_older_version(earlier, later)
 
 
+@pytest.mark.exhaustive
 def test_shallow_clone_of_a_later_commit_is_not_the_release(tmp_path):
     for version in ("1.1.0+dev", "1.2.0", "1.2.0"):
         commit_version(tmp_path / "origin", version)

@@ -113,6 +113,7 @@ async def test_a_failing_server_is_unavailable(server: Server) -> None:
     assert outcome.error.endswith("responded with HTTP status 500: db_error")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("content", ["", "[]", '{"www.example.test": 7}'])
 async def test_invalid_accounts_file_is_left_unchanged(server: Server, content: str) -> None:
     server.file.write_text(content)

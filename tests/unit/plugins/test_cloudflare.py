@@ -57,6 +57,7 @@ async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) 
     assert server.txt_values == [f'"{"w" * 43}"']
 
 
+@pytest.mark.exhaustive
 async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(server: Server) -> None:
     name = "_acme-challenge.www.xn--mnchen-3ya.test"
     for hint in ("xn--mnchen-3ya.test.", ""):
@@ -74,6 +75,7 @@ async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
         assert server.txt_values == left
 
 
+@pytest.mark.exhaustive
 async def test_a_record_costs_two_requests_and_its_zone_one_more(server: Server) -> None:
     env = server.env()
     for value in ("a" * 43, "b" * 43):
@@ -140,6 +142,7 @@ async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     assert server.txt_values == [f'"{value}"' for value in values[:-1]]
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_identical_change_is_not_an_error(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
@@ -148,6 +151,7 @@ async def test_concurrent_identical_change_is_not_an_error(server: Server) -> No
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=server.env())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("hint", ["", "test.", "elsewhere.test."])
 async def test_without_a_good_hint_the_zone_is_looked_for(server: Server, hint: str) -> None:
     await good("cloudflare", "present", NAME, VALUE, hint, env=server.env())
@@ -165,6 +169,7 @@ async def test_zones_may_be_looked_up_with_another_token(server: Server) -> None
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=env)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("names", [("CLOUDFLARE_EMAIL", "CLOUDFLARE_API_KEY"), ("CF_API_EMAIL", "CF_API_KEY")])
 async def test_email_and_global_api_key_are_accepted(server: Server, names: tuple[str, str]) -> None:
     env = server.bare() | dict(zip(names, (server.api.email, server.api.key), strict=True))
@@ -193,6 +198,7 @@ async def test_rejected_token_is_reported(server: Server, token: str, words: str
     assert words in outcome.error
 
 
+@pytest.mark.exhaustive
 async def test_token_without_write_permission_is_reported(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env("zone"))
     assert (outcome.code, outcome.cause) == (1, "credentials")

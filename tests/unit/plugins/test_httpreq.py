@@ -48,6 +48,7 @@ async def test_raw_mode_without_challenge_data_is_rejected(server: Server) -> No
     assert "HTTPREQ_MODE=RAW requires domain and key_authorization" in outcome.error
 
 
+@pytest.mark.exhaustive
 async def test_non_ascii_password_works(server: Server) -> None:
     server.api.password = "pässwörter 'n' more"
     await good("httpreq", "present", NAME, VALUE, env=server.env())

@@ -132,6 +132,7 @@ async def test_a_value_that_was_disabled_is_enabled(server: Server) -> None:
     assert server.api.records == [record("ours")]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("hint", ["", "elsewhere.test.", "test."])
 async def test_without_a_good_hint_the_nearest_of_the_servers_zones_is_taken(server: Server, hint: str) -> None:
     await good("pdns", "present", NAME, "ours", hint, env=server.env())
@@ -201,6 +202,7 @@ async def test_api_key_echoed_by_the_server_is_masked(server: Server) -> None:
     assert "what is ****?" in outcome.error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("body", [b"[]", b"null", b"<html>", b'{"rrsets": 7}'])
 async def test_an_answer_of_another_shape_is_an_error_and_no_crash(server: Server, body: bytes) -> None:
     server.at.plan(Answer(200, (), body), on="GET", times=9)
@@ -227,6 +229,7 @@ async def test_the_key_goes_to_the_address_of_the_configuration_only(server: Ser
         assert elsewhere.seen == []
 
 
+@pytest.mark.exhaustive
 async def test_server_certificate_must_be_trusted(server: Server, tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_bytes(tls.authority().cert_pem.bytes())
     async with faulty_server(server.api.answer, secure=True) as secure:
@@ -258,6 +261,7 @@ async def test_a_proxy_is_used_except_for_this_host(server: Server) -> None:
     await good("pdns", "present", NAME, "ours", env=server.env(http_proxy="http://127.0.0.1:1"))
 
 
+@pytest.mark.exhaustive
 async def test_variables_may_be_files(server: Server, tmp_path: Path) -> None:
     (tmp_path / "url").write_text(f"\ufeff{server.at.url}/api/v1/\r\n")  # as some editors begin and end a file
     (tmp_path / "key").write_text(f"{KEY}\n")

@@ -59,6 +59,7 @@ async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
         assert (secrets["generated"], secrets["piped"]) == (created["signing_secret"], SECRET)
 
 
+@pytest.mark.exhaustive
 async def test_missing_certificate_has_a_next_step():
     async with open_cli() as cli:
         await cli.run(f"certificate delete {harness.DOMAIN} --yes")
@@ -91,6 +92,7 @@ async def test_search_omits_the_default_owner():
         assert not re.search("'detail': '[^']*default", str(await cli.json("search nas.example.com")))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
     ["", "login", "search", "audit list", "host add", "endpoint add", "receiver update", "dns update"]

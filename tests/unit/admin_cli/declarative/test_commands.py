@@ -119,6 +119,7 @@ async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherw
         site.services.access.tokens.authenticate((await site.apply(edited))["shop/ci"]["token"])
 
 
+@pytest.mark.exhaustive
 async def test_prune_deletes_only_what_the_format_describes():
     async with open_site() as site:
         await site.apply(FILE)
@@ -202,6 +203,7 @@ certificates:
         assert "<stdin>:4: teams[0].contact: " in (await site.run("diff", pasted_key)).stderr
 
 
+@pytest.mark.exhaustive
 async def test_new_secret_survives_failures(tmp_path, monkeypatch):
     async def refuse_order(_name):
         raise IssuanceFailed("the CA refused the order")

@@ -50,6 +50,7 @@ async def test_an_update_that_affects_a_host_is_announced_but_needs_no_flag(old,
         assert (updated.exit_code, "On hosts: web1" in updated.stdout) == (0, True), updated
 
 
+@pytest.mark.exhaustive
 async def test_harmless_changes_of_resources_in_use_need_no_flag():
     async with open_site() as site:
         await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
@@ -69,6 +70,7 @@ async def test_saved_plan_is_outdated_once_a_further_host_is_affected(tmp_path):
         assert site.list_certificates() == ["web/www"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("status", [404, 503])
 async def test_unknown_impact_is_not_taken_for_no_impact(status, monkeypatch):
     def fail(*_arguments, **_objects):

@@ -43,6 +43,7 @@ async def test_team_at_its_quota_swaps_a_certificate():
         assert site.list_certificates() == ["web/only"]
 
 
+@pytest.mark.exhaustive
 async def test_failed_swap_restores_the_pruned_certificate():
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
@@ -55,6 +56,7 @@ async def test_failed_swap_restores_the_pruned_certificate():
         assert site.list_certificates() == ["web/a", "web/b"]
 
 
+@pytest.mark.exhaustive
 async def test_transfers_free_and_take_quota():
     async with open_site() as site:
         await site.apply(format_file(declare("a"), declare("b")))
@@ -94,6 +96,7 @@ async def test_swap_that_needs_approval_deletes_nothing(domain):
         assert ("web/old can't be restored" in changes["web/new"]["note"]) == (domain == "new.example")
 
 
+@pytest.mark.exhaustive
 async def test_swaps_must_fit_the_weekly_order_limit_together():
     async with open_site() as site:
         await site.apply(format_file(declare("a"), declare("b"), max_orders_per_week=3))

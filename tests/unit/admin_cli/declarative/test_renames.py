@@ -75,6 +75,7 @@ async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operati
         assert await site.apply(text, "--prune") == {}
 
 
+@pytest.mark.exhaustive
 async def test_rename_and_reissue_fit_into_a_full_quota():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: old"))
@@ -142,6 +143,7 @@ async def test_renamed_token_keeps_its_secret_and_its_owner():
         assert "both exist" in (await site.run("diff", text)).stderr
 
 
+@pytest.mark.exhaustive
 async def test_token_installs_a_certificate_through_a_rename():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www"))
@@ -157,6 +159,7 @@ async def test_token_installs_a_certificate_through_a_rename():
         assert site.services.access.tokens.get_token(token.id).installs == ("front",), result.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("only_installs", [False, True])
 async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
     async with open_site() as site:
@@ -170,6 +173,7 @@ async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
         assert site.list_certificates() == ["web/new" if only_installs else "web/www"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("keys", ["owner: web", "owner: web, name: www"])
 async def test_plan_says_how_to_keep_an_imported_certificate_that_renews_automatically(keys):
     async with open_site() as site:

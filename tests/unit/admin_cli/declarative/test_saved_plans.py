@@ -39,6 +39,7 @@ async def save_plan(site, path):
     return created
 
 
+@pytest.mark.exhaustive
 async def test_saved_plan_has_no_secrets_and_is_applied_once(tmp_path):
     path = tmp_path / "plan.json"
     async with open_site() as site:
@@ -68,6 +69,7 @@ async def test_outdated_plan_changes_nothing(tmp_path, case):
         assert await site.run("export") == exported
 
 
+@pytest.mark.exhaustive
 async def test_plan_is_refused_by_another_server(tmp_path):
     options = ("--plan", str(tmp_path / "plan.json"), "--dry-run")
 

@@ -136,6 +136,7 @@ async def test_plan_notes_a_new_owner_without_a_team():
         assert "+ token shop/ci\n" in shown
 
 
+@pytest.mark.exhaustive
 async def test_large_input_is_sent_in_parts_or_refused_with_its_line(monkeypatch):
     async with open_site() as site:
         result = await site.run("diff", f"version: 1\nteams:\n  - owner: a\n    contact: {'a' * 600_000}\n")
@@ -152,6 +153,7 @@ async def test_large_input_is_sent_in_parts_or_refused_with_its_line(monkeypatch
         ]
 
 
+@pytest.mark.exhaustive
 async def test_owner_can_be_omitted_until_there_are_several_owners():
     text = "version: 1\ncertificates: [{name: www, issuer: test, domain: a.example}]\n"
     async with open_site() as site:

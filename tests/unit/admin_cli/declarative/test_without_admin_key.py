@@ -41,6 +41,7 @@ async def test_team_plans_applies_and_prunes_only_its_own_resources():
         assert "sections that this export lacks" in await cli.text("export -o all.yml", SHOP)
 
 
+@pytest.mark.exhaustive
 async def test_administrator_applies_a_teams_plan_only_to_that_team():
     async with open_cli() as cli:
         await cli.run("certificate request kept.blog.example --issuer test", Principal.OTHER_TOKEN)
@@ -49,6 +50,7 @@ async def test_administrator_applies_a_teams_plan_only_to_that_team():
         assert "Plan: 1 to create." in await cli.text("apply --plan plan.json --yes")
 
 
+@pytest.mark.exhaustive
 async def test_token_gets_no_rights_from_a_file():
     async with open_cli() as cli:
         before = cli.scene.snapshot()

@@ -128,6 +128,7 @@ def test_permission_error_names_the_user_and_the_file(
     )
 
 
+@pytest.mark.exhaustive
 def test_certificate_argument_is_resolved(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(
         {"domain": "www.example.com", "issuer": "ca"}, {"domain": "www.example.com", "issuer": "ca", "name": "web"}

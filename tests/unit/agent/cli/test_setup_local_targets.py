@@ -108,6 +108,7 @@ def test_retry_corrects_an_answer_and_undo_removes_only_the_last_target(setup: S
     assert places.config.read_text() == config
 
 
+@pytest.mark.exhaustive
 def test_password_is_asked_without_echo(setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     password = "0123 #'${HOME}"
     answers = ["not valid", "shop", tmp_path.owner(), "true", "none"]
@@ -120,6 +121,7 @@ def test_password_is_asked_without_echo(setup: Setup, tmp_path: Path, monkeypatc
     assert export.format_password == password
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("failing", ["postfix", "doveadm", ""])
 def test_mail_hook_reloads_both_services_and_reports_each_failure(setup: Setup, tmp_path, monkeypatch, failing) -> None:
     for name in ("postfix", "doveadm"):
@@ -158,11 +160,13 @@ def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, sett
     assert values == ["ipv4", level, f"{tmp_path}/tls/privkey.pem, {tmp_path}/tls/fullchain.pem"]
 
 
+@pytest.mark.exhaustive
 def test_mistyped_service_is_named(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_owners, "read_unit_properties", lambda *_: {"LoadState": "not-found"})
     assert "systemd can't load the service 'shoop'" in setup("--target=java", "--service=shoop")[1]
 
 
+@pytest.mark.exhaustive
 def test_undo_names_the_folder_that_loses_its_renewals(setup: Setup, tmp_path: Path) -> None:
     for folder in ("first", "second"):
         setup("--target=mail", f"--folder={tmp_path / folder}", "--reload-command=none", "--check=none")

@@ -62,6 +62,7 @@ def expect_undo(host, files):
     assert not list(host.places.undo_records.rglob("*.json"))
 
 
+@pytest.mark.exhaustive
 def test_all_certificates_share_each_reload_and_one_undo(host):
     files = host.read_files()
     assert host.migrate() == 0, host.output
@@ -75,6 +76,7 @@ def test_all_certificates_share_each_reload_and_one_undo(host):
     assert set(host.server.results.values()) == {"undone"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["route", "route check", "order", "approval", "installation", "switch"])
 def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, step):
     files = host.read_files()
@@ -96,6 +98,7 @@ def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, ste
     expect_undo(host, files)
 
 
+@pytest.mark.exhaustive
 def test_host_is_not_enrolled_if_every_certificate_fails(host):
     host.rejected_text = "/le/"
     assert host.migrate() == 3
@@ -115,6 +118,7 @@ def test_nothing_is_ordered_unless_all_sites_of_a_certificate_can_be_switched(em
     assert "another program generates" in host.output
 
 
+@pytest.mark.exhaustive
 def test_order_that_a_restart_of_the_server_has_lost_is_repeated(host):
     host.server.order_states["b.test"] = OrderState.NOT_ORDERED
     assert (host.migrate(), host.server.ordered) == (0, [*NAMES, "b.test"])
@@ -142,6 +146,7 @@ def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_pat
         expect_undo(host, files)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("event_count", [3, 4, 6, 8, 9])
 def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count):
     host.on_event = lambda: len(host.events) == event_count and signal.raise_signal(signal.SIGINT)
@@ -156,6 +161,7 @@ def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count)
     host.expect_migrated(*NAMES)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("decision", "retry_code"), [(MigrationState.PROPOSED, 0), (MigrationState.DECLINED, 1)])
 def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
     files = host.read_files()
@@ -172,6 +178,7 @@ def test_dry_run_shows_the_edits_and_submits_nothing(host):
     assert not host.places.config.parent.exists()
 
 
+@pytest.mark.exhaustive
 def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
     host.server.status = replace(host.server.status, given_names=(("b.test",),))
     assert (host.migrate(), "add --yes" in host.output) == (1, True)
@@ -181,6 +188,7 @@ def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
     host.expect_migrated("new.test", "shop.test")
 
 
+@pytest.mark.exhaustive
 def test_host_without_the_relay_gets_the_lines_before_any_order(host):
     host.relay_obstacle = "the relay needs systemd"
     assert (host.migrate(), host.server.ordered) == (3, [])
@@ -188,6 +196,7 @@ def test_host_without_the_relay_gets_the_lines_before_any_order(host):
     assert (host.setup("--retry"), host.list_sockets()) == (0, [])
 
 
+@pytest.mark.exhaustive
 def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(host):
     configure_postfix(host, host.root / "etc/letsencrypt/live/b.test/fullchain.pem")
     assert host.migrate() == 3
@@ -205,6 +214,7 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     assert export.post_cmd_run == "postfix reload"
 
 
+@pytest.mark.exhaustive
 def test_other_service_needs_the_new_files_and_a_reload_command(host):
     write(host.root, {"etc/app/app.conf": f"cert = {host.root}/etc/letsencrypt/live/b.test/fullchain.pem\n"})
     assert (host.migrate(), "Point app" in host.output) == (3, True)
@@ -219,6 +229,7 @@ def test_other_service_needs_the_new_files_and_a_reload_command(host):
     host.expect_migrated(*NAMES)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_other_certificate", [False, True])
 def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_other_certificate):
     host = empty_host
@@ -238,6 +249,7 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
     assert (host.setup("--undo", "--yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
 
 
+@pytest.mark.exhaustive
 def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     write(host.root, {"etc/cron.d/copy": f"@daily root rsync -L {host.root}/etc/letsencrypt/live/b.test/ nas:\n"})
     assert (host.migrate(), host.list_stopped_renewals()) == (0, {"a.test"})
@@ -247,6 +259,7 @@ def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     assert "the migration of a.test, b.test" in host.output
 
 
+@pytest.mark.exhaustive
 def test_nothing_is_ordered_while_a_script_needs_a_renewal_that_the_route_would_block(empty_host):
     host = empty_host
     file = host.add_lineage("a.test", authenticator=BEHIND_PROXY)
@@ -260,6 +273,7 @@ def test_nothing_is_ordered_while_a_script_needs_a_renewal_that_the_route_would_
     host.expect_migrated("a.test")
 
 
+@pytest.mark.exhaustive
 def test_client_behind_a_proxy_keeps_its_challenges_and_sites_until_the_manual_step(host):
     old_file = host.add_lineage("b.test", authenticator=BEHIND_PROXY)
     configure_postfix(host, old_file)
@@ -276,6 +290,7 @@ def test_client_behind_a_proxy_keeps_its_challenges_and_sites_until_the_manual_s
     expect_undo(host, files)
 
 
+@pytest.mark.exhaustive
 def test_failed_certificate_keeps_the_challenges_of_a_shared_name(host):
     configure_postfix(host, host.add_lineage("mail.test", "b.test", authenticator=BEHIND_PROXY))
     host.server.order_states["mail.test"] = OrderState.FAILED
@@ -304,6 +319,7 @@ def test_proposal_names_the_file_of_a_site_without_tls(host):
     assert f"Used by: nginx ({host.root}/etc/nginx/blog)" in host.output
 
 
+@pytest.mark.exhaustive
 def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     host = empty_host
     folder = host.root / "root/.acme.sh/a.test"
@@ -317,6 +333,7 @@ def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     assert "run: mv " in host.output.splitlines()[-1]
 
 
+@pytest.mark.exhaustive
 def test_agent_forgets_the_certificates_that_return_to_certbot(host):
     host.rejected_text = "le/b.test"
     assert host.migrate() == 3
@@ -328,6 +345,7 @@ def test_agent_forgets_the_certificates_that_return_to_certbot(host):
     assert (host.setup("--undo", "--yes"), list(trio.run(open_state_file, common).entries)) == (0, [])
 
 
+@pytest.mark.exhaustive
 def test_undo_refuses_expired_files(host):
     assert host.migrate() == 0
     host.add_lineage("b.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
@@ -336,6 +354,7 @@ def test_undo_refuses_expired_files(host):
     assert "expired" in host.output
 
 
+@pytest.mark.exhaustive
 def test_undo_without_the_server_names_the_remaining_certificates(host):
     def refuse_requests():
         if host.events[-1].startswith("POST"):
@@ -348,6 +367,7 @@ def test_undo_without_the_server_names_the_remaining_certificates(host):
     assert "The server keeps the certificates for a.test, b.test, new.test" in host.output
 
 
+@pytest.mark.exhaustive
 def test_one_certificate_can_be_given_back(host, monkeypatch):
     files = host.read_files()
     assert host.migrate() == 0
@@ -364,6 +384,7 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     expect_undo(host, files)
 
 
+@pytest.mark.exhaustive
 def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host):
     files = host.read_files()
     assert host.migrate() == 0
@@ -371,6 +392,7 @@ def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host)
     assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (0, files)
 
 
+@pytest.mark.exhaustive
 def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, monkeypatch):
     host = empty_host
     host.add_site("a.test", "added.test", file=host.add_lineage("a.test"))
@@ -393,6 +415,7 @@ def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, m
     assert "acme-manager host remove HOST --revoke-tokens" in host.output
 
 
+@pytest.mark.exhaustive
 def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
     host = empty_host
     host.http_server = None

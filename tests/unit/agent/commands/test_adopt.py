@@ -303,6 +303,7 @@ def test_suggested_entries_are_valid_with_a_single_issuer(tmp_path: Path, monkey
     )
 
 
+@pytest.mark.exhaustive
 def test_certificates_that_differ_in_key_type_are_both_kept(tmp_path: Path) -> None:
     keys = {kind: generate_private_key_pem(kind) for kind in ("rsa2048", "ec256")}
     for kind, key in keys.items():

@@ -49,6 +49,7 @@ async def test_preflight_failure_requires_yes(moved: Host) -> None:
     assert await renew(moved, yes=True) == OK
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("fault", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
 async def test_failed_trial_changes_nothing_and_is_not_retried(moved: Host, fault: str, words: str) -> None:
     setattr(moved.server, fault, True)

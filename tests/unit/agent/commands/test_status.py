@@ -103,6 +103,7 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
         assert "restart" not in text
 
 
+@pytest.mark.exhaustive
 async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: Host, monkeypatch, capsys):
     host.configure(WWW)
     await host.run()
@@ -115,6 +116,7 @@ async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: 
     assert (code, json.loads(output)[0]["verification"]) == (INCOMPLETE, "expired")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("entry", "pull_only"), [({"install": NAME}, False), (WWW, True)])
 async def test_host_that_only_installs_is_not_advised_to_run_renew(host: Host, monkeypatch, capsys, entry, pull_only):
     host.configure(WWW)

@@ -29,6 +29,7 @@ async def delete(host: Host, *names: str, **flags: Any) -> int:
     return await AgentSubcommands(runner=host.runner(**{"yes": True, **flags})).run("delete", names)
 
 
+@pytest.mark.exhaustive
 async def test_delete_removes_the_last_certificate_from_server_and_host(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -55,6 +56,7 @@ async def test_status_reports_a_file_name_collision(host: Host, capsys: pytest.C
     assert "give the newer certificate a different `name`" in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.exhaustive
 async def test_status_shows_the_last_run_and_a_stopped_timer(
     host: Host, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +97,7 @@ async def test_files_stay_until_the_service_config_references_the_replacement(
     assert (host.certificates / "web.crt").exists()
 
 
+@pytest.mark.exhaustive
 async def test_files_referenced_by_a_service_are_renewed_even_if_unconfigured(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ def test_settings_that_pull_only_mode_ignores_warn_only_in_that_mode(tmp_path, c
     assert warnings_for(tmp_path, common, entry) == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("common", "entry", "key", "common_remedy", "entry_remedy"),
     [

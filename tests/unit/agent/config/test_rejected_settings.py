@@ -54,6 +54,7 @@ def read(path: Path, common: dict[str, Any], *certificates: dict[str, Any]) -> t
     return checked(path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "mode"),
     [

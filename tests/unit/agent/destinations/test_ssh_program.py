@@ -85,6 +85,7 @@ def test_output_of_real_tools_is_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "file.new").read_text() == "staged by someone else"
 
 
+@pytest.mark.exhaustive
 def test_keys_that_the_delivery_does_not_replace_are_kept(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text(KEY + CERTIFICATE)

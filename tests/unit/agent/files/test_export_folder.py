@@ -27,6 +27,7 @@ async def run_agent(host, *, renew=False, **settings):
     return host.folder / "app/privkey.pem"
 
 
+@pytest.mark.exhaustive
 async def test_renewed_and_added_files_keep_manual_permissions_except_access_for_others(host):
     key = await run_agent(host)
     os.chown(key, 1000, 2000)
@@ -41,6 +42,7 @@ async def test_renewed_and_added_files_keep_manual_permissions_except_access_for
     assert read_file_permissions(key.with_name("fullchain.pem")).mode == 0o644
 
 
+@pytest.mark.exhaustive
 async def test_configured_owner_is_restored_after_a_warning(host):
     key = await run_agent(host, owner="root")
     os.chown(key, GUEST, -1)
@@ -51,6 +53,7 @@ async def test_configured_owner_is_restored_after_a_warning(host):
     assert key.stat().st_uid == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [{}, {"owner": GUEST}])
 async def test_accepting_the_real_owner_ends_the_warning_and_rewrites_no_file(host, settings):
     key = await run_agent(host, owner="root")
@@ -63,6 +66,7 @@ async def test_accepting_the_real_owner_ends_the_warning_and_rewrites_no_file(ho
     assert key.stat().st_ino == inode
 
 
+@pytest.mark.exhaustive
 async def test_changed_settings_apply_at_once(host):
     key = await run_agent(host, group=GUEST)
     await run_agent(host, owner=GUEST, group=GUEST)

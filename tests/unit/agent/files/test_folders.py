@@ -34,6 +34,7 @@ async def actions(host: Host) -> set[str]:
     return {str(result.step.action) for result in outcome.step_results}
 
 
+@pytest.mark.exhaustive
 async def test_changed_folder_mode_applies_to_folders_created_by_the_agent(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -45,6 +46,7 @@ async def test_changed_folder_mode_applies_to_folders_created_by_the_agent(host:
         assert await actions(host) == {"keep"}
 
 
+@pytest.mark.exhaustive
 async def test_permissions_of_format_version_1_folders_are_widened_but_never_narrowed(host: Host) -> None:
     move_in(host)
     configure(host, certificate_dir_perm=0o711)
@@ -55,6 +57,7 @@ async def test_permissions_of_format_version_1_folders_are_widened_but_never_nar
     assert modes(host) == {0o700}
 
 
+@pytest.mark.exhaustive
 async def test_manually_widened_folder_permissions_are_kept(host: Host) -> None:
     move_in(host)
     for folder in (host.certificates, host.certificates / "ca"):

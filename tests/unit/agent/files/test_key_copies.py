@@ -25,6 +25,7 @@ def key_copies(host):
     return files
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_tightened_mode_reaches_earlier_versions_and_dropped_formats(host, plain):
     host.configure(WWW | {"formats": ["pkcs12"]}, certificate_keyfile_perm="0666", certificate_plain_files=plain)
@@ -43,6 +44,7 @@ async def test_new_owner_and_group_reach_earlier_versions(host):
     assert {(path.stat().st_uid, path.stat().st_gid) for path in key_copies(host)} == {(1002, 1003)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_manual_change_reaches_stored_copies_without_a_new_version(host, plain):
     host.configure(WWW, certificate_plain_files=plain)

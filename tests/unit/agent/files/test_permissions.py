@@ -76,6 +76,7 @@ async def test_manual_permissions_survive_renewals(host: Host, before: str) -> N
     assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain_files", [False, True])
 async def test_key_inherits_no_access_for_others(host: Host, plain_files: bool) -> None:
     host.configure({**WWW, "formats": []}, certificate_plain_files=plain_files)
@@ -145,6 +146,7 @@ async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host
     }  # fmt: skip
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", [0o600, 0o640])
 async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mode: int) -> None:
     host.certificates.mkdir(mode=0o700)

@@ -108,6 +108,7 @@ async def test_crash_of_the_file_watcher_does_not_end_the_service(host: Host, mo
     assert failures(host, "discovery", "error") == 1
 
 
+@pytest.mark.exhaustive
 async def test_nothing_is_deleted_while_its_users_are_unknown(host: Host, monkeypatch) -> None:
     other = {"domain": "other.test", "issuer": "ca"}
     host.configure(WWW, other)

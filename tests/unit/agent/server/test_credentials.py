@@ -71,6 +71,7 @@ def from_everywhere(folder: Path, content: bytes) -> list[tuple[dict[str, str], 
     return ways
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "content",
     [*(text.encode() for text in DAMAGE.values()), f"{SECRET}\r\n".encode("utf-16")],

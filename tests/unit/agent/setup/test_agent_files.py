@@ -63,6 +63,7 @@ def test_agent_service_is_found_in_any_location(tmp_path: Path, units: str) -> N
     assert AgentInstallation(tmp_path).has_systemd_service
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("entry", [{"domain": "a.test", "issuer": "ca"}, {"install": "ca/a.test"}])
 def test_existing_entry_is_extended_for_another_web_server_or_a_repeated_setup(
     tmp_path: Path, entry: dict[str, str]

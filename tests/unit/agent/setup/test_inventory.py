@@ -81,6 +81,7 @@ def fixture_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_each_certificate_in_use_and_each_plain_site_is_one_candidate(host: Host) -> None:
     host.add_site("www.a.test", host.add_lineage("www.a.test", "a.test"))
     host.add_site("a.test", host.add_lineage("www.a.test", "a.test", suffix="-0001"))
@@ -140,6 +141,7 @@ def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: d
     assert hook in "".join(renewals.describe_planned_stop(candidate.renewals))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("file", "text"),
     [

@@ -152,6 +152,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_each_name_gets_its_own_site_or_is_left_out(layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     blocks, positions, left_out = LAYOUTS[layout]

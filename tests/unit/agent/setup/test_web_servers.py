@@ -50,6 +50,7 @@ def accepts(*command: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.exhaustive
 def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

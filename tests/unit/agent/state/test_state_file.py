@@ -108,6 +108,7 @@ async def test_a_change_waits_for_the_lock_but_not_forever(tmp_path: Path, monke
     assert (await open_state_file(CommonSection(certificate_dir=tmp_path))).entries == {"a": entry}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("first", [True, False], ids=["first run", "renewal"])
 async def test_full_disk_error_names_the_file_and_sets_the_exit_code(
     host: Host, monkeypatch: pytest.MonkeyPatch, first: bool
@@ -144,6 +145,7 @@ async def test_certificate_in_a_folder_of_the_first_release_can_be_deleted(host:
     assert not (host.certificates / f"{NAME}.crt").exists()
 
 
+@pytest.mark.exhaustive
 async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> None:
     move_in(host)
     released = json.loads(host.text(RECORD))

@@ -54,6 +54,7 @@ def read_status(host: Host) -> str:
     return last_check.status
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("target", "reloads"), [("openvpn", 1), ("freeradius", 2)])
 async def test_service_is_reloaded_only_for_changes_that_it_does_not_notice(host, ca, folder, target, reloads):
     configure(host, folder, target)

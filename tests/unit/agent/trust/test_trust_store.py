@@ -157,6 +157,7 @@ async def test_crl_is_installed_only_once_it_is_valid_by_the_hosts_clock(host, c
     assert host.text(CRL) == second
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_known_signer", [True, False])
 async def test_expired_crl_replaces_no_valid_crl(host, ca, is_known_signer):
     valid = host.server.trust_bundle[1] + CrlCa().crl(host.clock.at)
@@ -210,6 +211,7 @@ async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are
     assert host.text(CRL) == original_crl + updated
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("had_key_id", [False, True])
 async def test_crl_that_gains_or_loses_its_key_id_must_keep_its_revocations(host, ca, monkeypatch, had_key_id):
     installed = publish(host, ca, [1], has_key_id=had_key_id)
@@ -304,6 +306,7 @@ async def test_run_status_and_metrics_warn_while_the_servers_are_down(host, ca, 
     assert host.counted("local_crl_warning_timestamp_seconds", issuer="private") == (expiry - 4 * DAY).timestamp()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lifetime", [HOUR, 3 * DAY, 14 * DAY])
 async def test_healthy_host_gets_no_warning_whatever_the_crl_lifetime(host, ca, lifetime):
     publish(host, ca, lifetime=lifetime)

@@ -216,6 +216,7 @@ async def test_name_that_gets_the_certificate_of_another_site_stays_a_failure(ma
     assert [await machine.verify(), await machine.verify(minutes_later=60)] == ["failure", "failure"]
 
 
+@pytest.mark.exhaustive
 async def test_each_address_of_a_service_is_verified(machine: Machine) -> None:
     await machine.start_services()
     machine.answers["::1", 443] = [machine.installed]
@@ -274,6 +275,7 @@ async def test_revocation_needs_every_known_service_to_serve_the_new_certificate
     assert machine.host.server.revoked == ["www.example.com"]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_of_a_known_service_is_not_deleted(machine: Machine) -> None:
     await machine.start_services()
     other = {"domain": "other.test", "issuer": "ca"}

@@ -118,6 +118,7 @@ async def test_deleted_site_is_no_failure(web: WebHost, other_sites: list[str], 
     assert [await web.verify(), await web.verify(days_later=1)] == ["not seen", "not seen"]
 
 
+@pytest.mark.exhaustive
 async def test_overwritten_default_site_fails_until_the_evidence_is_deleted(web: WebHost) -> None:
     await web.deploy(site_name="_")
     web.write_sites(tls=[], plain=["_"])
@@ -157,6 +158,7 @@ async def test_second_nginx_does_not_hide_a_stopped_nginx(web: WebHost) -> None:
     assert "start nginx" in await web.verify(days_later=1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("machine_ids", "is_rename"),
     [(["a", "a"], True), (["", "a", "a"], True), (["a.1", "a.2"], False), (["", ""], False)],

@@ -268,6 +268,7 @@ async def test_server_with_two_key_types_is_probed_for_the_expected_type(version
         assert "serves a different certificate" in served.message
 
 
+@pytest.mark.exhaustive
 async def test_result_is_unknown_if_openssl_cannot_select_the_key_type(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -23,6 +23,7 @@ from tests.unit.domain.discovery.samples import make_certificate
 __all__ = ["host"]
 
 
+@pytest.mark.exhaustive
 async def test_unverifiable_certificate_is_neither_served_nor_unserved(host: Host) -> None:
     async def verify(greeting: bytes) -> tuple[int, dict[str, Any]]:
         async with server(context(), [(b"", greeting)]) as at:
@@ -176,6 +177,7 @@ async def test_suggested_reload_command_is_quoted_for_any_unit_name(monkeypatch:
     assert shlex.split(remedy) == ["systemctl", "restart", r"web@a\x2db"]
 
 
+@pytest.mark.exhaustive
 async def test_failed_reload_is_retried(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TcpListener(LocalServiceId(unit="dovecot"), "dovecot", "127.0.0.1", 993, frozenset())
     file, answers = host.certificates / "ca/mail.example.com.crt", ["its configuration has a typo", ""]

@@ -60,6 +60,7 @@ def test_example_config_mentions_every_key() -> None:
         assert set(list_section_keys(section)) <= documented_keys
 
 
+@pytest.mark.exhaustive
 def test_uncommented_example_config_loads(tmp_path: Path) -> None:
     text = re.sub(r"^( *)# ((?:  )*(?:- )?[a-zA-Z_.-]+:( |$))", r"\1\2", EXAMPLE, flags=re.MULTILINE)
     bundle, path = tmp_path / "ca.pem", tmp_path / "config.yml"

@@ -226,6 +226,7 @@ def test_no_secret_is_in_a_repr(file: File) -> None:
 # --- invalid configurations -------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("section", "key", "value", "remedy"),
     [

@@ -111,6 +111,7 @@ def test_invalid_value_error_says_what_is_expected(tmp_path: Path, key: str, val
     assert len(errors) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("key", "value", "remedy"),
     [

@@ -40,6 +40,7 @@ storage:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("steps", "value", "before", "after"),
     [

@@ -117,6 +117,7 @@ async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connecti
         assert "which denies access to ca.example:443" in await proxy_error_for(environ, tls=trusting)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_proxied", [False, True])
 @pytest.mark.parametrize(("scheme", "expected_loads"), [("http", 0), ("https", 1)])
 async def test_roots_are_loaded_once_in_a_thread_and_only_for_tls(

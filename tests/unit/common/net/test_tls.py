@@ -101,6 +101,7 @@ def test_configured_root_without_key_identifiers_is_trusted(
         perform_in_memory_handshake(server, context(legacy_ca_folder / "ca"), "elsewhere.example")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("context", [_issuer, _lego, get_shared_tls_context])
 def test_replaced_ca_bundle_applies_to_next_connection(
     legacy_ca_folder: Path, context: Callable[[Path], ssl.SSLContext]

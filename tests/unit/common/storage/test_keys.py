@@ -76,6 +76,7 @@ def test_an_ipv6_address_and_a_wildcard_keep_their_spelling() -> None:
         assert key == f"c/o/i/{domain}"
 
 
+@pytest.mark.exhaustive
 @given(prefixes, owners, elements, elements)
 def test_certificate_path_round_trips(prefix: str, owner: str, issuer: str, domain: str) -> None:
     certificate_id = CertificateId(owner, issuer, domain)

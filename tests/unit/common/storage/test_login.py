@@ -53,6 +53,7 @@ class Vault(VaultTransport):
         return {"auth": {"client_token": f"token for {secret}", "lease_duration": 3600}}
 
 
+@pytest.mark.exhaustive
 async def test_rejected_credentials_are_retried_rarely_until_they_change(autojump_clock: MockClock) -> None:
     vault = Vault()
     registry = CollectorRegistry()

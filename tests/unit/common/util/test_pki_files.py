@@ -267,6 +267,7 @@ def mutated(content, rng):
     return bytes(data)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("rounds", [1500, pytest.param(100_000, marks=pytest.mark.long)])
 def test_damaged_files_never_raise_an_unexpected_error(rounds):
     rng = random.Random(1)

@@ -27,6 +27,7 @@ SESSION = LoginSession(id="i", proof=LoginMethod.TOKEN, ground=compute_truncated
 TOKEN = Token(id="t", token_hash="hash", username="alice")
 
 
+@pytest.mark.exhaustive
 @given(
     st.builds(
         LoginSession,

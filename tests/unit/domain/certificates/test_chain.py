@@ -127,6 +127,7 @@ def test_public_certificate_without_scts_is_flagged_unlogged() -> None:
         assert describe_chain(make_certificate_pem(*extensions))[0].unlogged is unlogged
 
 
+@pytest.mark.exhaustive
 def test_rsa_key_and_signature_are_named() -> None:
     key = rsa.generate_private_key(65537, 2048)
     certificate = (

@@ -44,6 +44,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
     return IssuanceAttempt(outcome=outcome, began=began, **facts)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changes", "now", "code", "severity", "remedy"),
     [

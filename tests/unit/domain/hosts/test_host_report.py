@@ -129,6 +129,7 @@ def test_all_validation_errors_are_reported_together() -> None:
     assert [error.where for error in caught.value.validation_errors] == ["host", "version", "certificates/0/issuer"]
 
 
+@pytest.mark.exhaustive
 @examples(0.3)
 @given(st.lists(certificates, max_size=6), st.randoms())
 def test_digest_depends_on_content_but_not_order(records: list[Certificate], random: Any) -> None:

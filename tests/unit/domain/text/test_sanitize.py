@@ -90,6 +90,7 @@ DAMAGED: dict[str, Callable[[str], str]] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", DAMAGED)
 @pytest.mark.parametrize("kind", KEYS)
 def test_private_key_is_detected_and_removed_in_any_encoding(kind: str, damage: str) -> None:
@@ -118,6 +119,7 @@ def test_private_key_without_pem_markers_is_detected(kind: str) -> None:
         assert len(remove_private_keys(text)) < 10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("damage", ["none", "lines of Windows", "base64", "base64 in lines"])
 def test_csr_next_to_private_key_is_preserved(kind: str, damage: str) -> None:

@@ -48,6 +48,7 @@ def test_eight_pairs_are_a_serial_number_and_no_address() -> None:
     assert parse_pasted_serial("5F:FF:D7:A5:E5:71:AE:00") == "5fffd7a5e571ae00"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "pasted",
     [

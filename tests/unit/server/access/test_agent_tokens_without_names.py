@@ -82,6 +82,7 @@ async def test_new_token_needs_a_pattern_for_all_names():
         assert "for all names" in str(await send(api, "POST", AGENT | {"scope": ["create", "read"]}, 400))
 
 
+@pytest.mark.exhaustive
 async def test_only_an_ordinary_token_gains_access_by_losing_its_last_name():
     async with open_shop() as api:
         for before, after in (("agent", "agent"), ("agent", ""), ("", "agent"), ("", "")):
@@ -120,6 +121,7 @@ async def test_edit_form_removes_the_last_name():
         assert not await can_download(api, token["token"])
 
 
+@pytest.mark.exhaustive
 async def test_tokens_of_0_4_0_keep_their_rights_through_edits_hand_over_and_rotation():
     async with open_shop(storage=await build_storage_with(RECORDED["storage"])) as api:
         tokens = api.harness.tokens

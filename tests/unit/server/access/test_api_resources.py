@@ -76,6 +76,7 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         assert (await admin.get("/audit?action=key.read&actor=API"))["entries"] == []
 
 
+@pytest.mark.exhaustive
 async def test_search_filters_sorts_and_pages(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
@@ -185,6 +186,7 @@ async def test_alert_actions_resolve_the_alert(tmp_path):
         await admin.send("POST", f"/alerts/{dead_node['id']}/retry", status=409)
 
 
+@pytest.mark.exhaustive
 async def test_host_is_enrolled_listed_and_removed(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
@@ -215,6 +217,7 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
         await admin.get(f"/token/{unreported['token_id']}", 404)
 
 
+@pytest.mark.exhaustive
 async def test_discovered_certificate_is_imported_reported_and_ignored(tmp_path):
     async with open_scene(tmp_path, harness.given_discovered_certificate) as scene:
         admin = Caller(scene)

@@ -93,6 +93,7 @@ async def list_keys_of_ben(api):
     return review["downloadable_keys"]["ids"], review["deleted_certificates"]["ids"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_csr", [False, True])
 async def test_review_tells_a_deleted_certificate_from_its_successor(has_csr):
     async with open_site() as (api, stored):
@@ -142,6 +143,7 @@ async def import_shared_key(api, owner, name):
     )
 
 
+@pytest.mark.exhaustive
 async def test_review_and_key_replacement_name_other_certificates_with_the_key():
     async with open_site() as (api, _):
         await import_shared_key(api, "alice", "old")
@@ -166,6 +168,7 @@ async def test_imported_certificate_is_listed_while_its_earlier_version_is_valid
         assert await list_keys_of_ben(api) == (["alice/shop"], [])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_old_format", [False, True])
 async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_key(monkeypatch, is_old_format):
     async with open_site() as (api, stored):
@@ -178,6 +181,7 @@ async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_
         assert await list_keys_of_ben(api) == ([stored.certificate.key] if is_old_format else [], [])
 
 
+@pytest.mark.exhaustive
 async def test_review_that_cannot_compare_keys_warns_and_lists_the_downloaded_certificate(monkeypatch):
     async def fail(*_):
         raise StorageUnavailable("storage is down")
@@ -230,6 +234,7 @@ async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkey
         assert await list_keys_of_ben(api) == ([stored.certificate.key], [])
 
 
+@pytest.mark.exhaustive
 async def test_no_key_is_sent_before_its_audit_entry_is_stored(monkeypatch):
     async def fail():
         raise StorageUnavailable("storage accepts no writes")
@@ -263,6 +268,7 @@ async def test_own_key_stays_on_the_server():
         assert "acme_server.url" in (await response.get_json())["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("role", "status", "listed_keys"), [("administrator", 200, 1), ("viewer", 403, 0)])
 async def test_invited_user_gets_keys_only_as_an_administrator(role, status, listed_keys):
     async with open_site() as (api, _):

@@ -42,6 +42,7 @@ async def open_confirmed_migration():
             yield site, host
 
 
+@pytest.mark.exhaustive
 async def test_approvals_names_and_quota_of_the_team_apply():
     async with open_confirmed_migration() as (site, host):
         results = await host.order(SHOP, PROTECTED)
@@ -59,6 +60,7 @@ async def test_approvals_names_and_quota_of_the_team_apply():
         assert site.api.harness.tokens.authenticate(host.bearer).creator == "oidc bob"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("user", ["ann", "bob"])
 @pytest.mark.parametrize("is_enrolled", [False, True])
 async def test_offboarding_of_either_person_revokes_the_token(user, is_enrolled):
@@ -86,6 +88,7 @@ async def test_limits_of_the_team_are_known_before_the_confirmation():
         assert (await host.client.post("/api/v1/migrations", json=body, headers=host.admin_headers)).status_code == 400
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
@@ -107,6 +110,7 @@ async def test_confirmation_ends_with_the_rights_of_the_person(method, path, bod
         assert {certificate["status"] for certificate in shown["certificates"]} == {"Stopped"}
 
 
+@pytest.mark.exhaustive
 async def test_member_finds_the_open_migrations_of_only_the_team():
     async with open_confirmed_migration() as (site, confirmed):
         waiting = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)

@@ -85,6 +85,7 @@ async def test_holder_decides_rotation_expiry_removal_and_hand_over(holder, purp
         assert {behavior for behavior, applies in observed.items() if applies} == BEHAVIORS[holder]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("holder", "other_holder"),
     [
@@ -109,6 +110,7 @@ async def test_reported_name_gives_no_access_to_the_endpoints_of_another_host(ho
         await monitor.send("POST", path, RESULT, headers=bearer_headers(bearer), status=204)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("holder", [TokenHolder.MANUAL_AGENT, TokenHolder.SCRIPT])
 async def test_expired_token_leaves_the_endpoints_of_its_host_to_the_next_token(holder):
     async with open_monitor() as monitor:

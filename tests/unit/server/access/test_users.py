@@ -124,6 +124,7 @@ async def test_removal_ends_tokens_and_links_and_names_the_invitees():
         await call(api, "POST", f"/users/{invitation['user']['id']}/reinvite", status=404)
 
 
+@pytest.mark.exhaustive
 async def test_review_lists_the_invitees_of_a_removed_invitee():
     async with open_api() as api:
         annas_key = await accept(api, await invite(api, "anna"))
@@ -237,6 +238,7 @@ async def test_invitation_request_does_not_outlast_a_removal(autojump_clock):
         assert await list_statuses(api) == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_enrolled", [False, True])
 async def test_enrollment_does_not_outlast_a_removal(autojump_clock, is_enrolled):
     async with open_api() as api:
@@ -393,6 +395,7 @@ async def test_expired_link_is_replaced(monkeypatch):
         assert await list_statuses(api) == {"anna": "active"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("requester", [0, 1])
 async def test_invited_identity_is_no_second_person(requester):
     async with open_api() as api:
@@ -443,6 +446,7 @@ async def test_restored_keys_and_links_stay_ended_after_the_review():
         await accept(api, unused, status=401)
 
 
+@pytest.mark.exhaustive
 async def test_command_line(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     async with open_api() as api, serving(api.app) as server:

@@ -77,6 +77,7 @@ async def test_an_account_without_a_certificate_is_kept() -> None:
         assert (await unused.order("www.example.com"))[0].status_code == 201
 
 
+@pytest.mark.exhaustive
 async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.server.acme_server.accounts._MAX_UNUSED_ACCOUNTS_PER_TOKEN", 2)
     clock = MovableClock()
@@ -95,6 +96,7 @@ async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyP
         assert statuses == [201, 400, 201, 201]
 
 
+@pytest.mark.exhaustive
 async def test_accounts_of_an_owner_share_a_limit_for_open_orders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.server.acme_server.order_limits._MAX_OPEN_NAMES_PER_OWNER", 3)
     async with open_acme_test_server() as server:
@@ -224,6 +226,7 @@ async def test_node_with_stale_account_falls_back_to_storage(change: str) -> Non
         assert (response.status_code, record["status"]) == (200, "valid")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", ["https://acme.house.test", "https://ca.house.test:8443"])
 async def test_accounts_keep_working_after_server_url_changes(url: str) -> None:
     async with open_acme_test_server() as server:

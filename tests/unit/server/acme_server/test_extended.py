@@ -78,6 +78,7 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
         assert (await client_late_metric(server))[WWW] == "1"
 
 
+@pytest.mark.exhaustive
 async def test_certificates_follow_their_token_to_another_owner_as_clients_renew_them() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.harness.ca.now = clock.now

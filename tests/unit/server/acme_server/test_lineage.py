@@ -58,6 +58,7 @@ async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
         assert (record.encryption, int(record.serial, 16)) == ("ECDSA-256", leaf(new).serial_number)
 
 
+@pytest.mark.exhaustive
 async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -70,6 +71,7 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
         assert list_validity_at_ca(server, www, shop) == [True, False]
 
 
+@pytest.mark.exhaustive
 async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -93,6 +95,7 @@ async def finalized(client: Client, *names: str, order: dict[str, str]) -> None:
     assert ended["status"] == "valid"
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_that_is_split_becomes_two() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -103,6 +106,7 @@ async def test_a_certificate_that_is_split_becomes_two() -> None:
         assert inventory(server) == [(SHOP, ""), (WWW, "")]
 
 
+@pytest.mark.exhaustive
 async def test_re_added_names_get_a_separate_record() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -112,6 +116,7 @@ async def test_re_added_names_get_a_separate_record() -> None:
         assert inventory(server) == [(WWW, ""), (WWW, SHOP)]
 
 
+@pytest.mark.exhaustive
 async def test_other_names_get_a_record_of_their_own_while_another_host_uses_the_old_ones() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()

@@ -146,6 +146,7 @@ async def test_the_same_csr_again_gets_the_same_certificate() -> None:
         assert len(server.harness.ca.placed) == 1
 
 
+@pytest.mark.exhaustive
 async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.harness.ca.now, server.harness.ca.lifetime = clock.now, timedelta(minutes=21)
@@ -187,6 +188,7 @@ async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
         assert (await client.post(unused.headers["Location"]))[0].status_code == 404
 
 
+@pytest.mark.exhaustive
 async def test_an_order_has_up_to_100_names() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -314,6 +316,7 @@ async def test_a_request_waits_for_a_leader_while_storage_is_unavailable(autojum
         assert response.status_code == 201, order
 
 
+@pytest.mark.exhaustive
 async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
     reached = trio.Event()
 
@@ -386,6 +389,7 @@ async def test_resumed_order_is_not_finalized_until_client_returns(autojump_cloc
         assert (len(ca.issued), ca.placed) == (1, [])
 
 
+@pytest.mark.exhaustive
 async def test_hosts_with_one_account_get_a_certificate_each_at_the_same_time(autojump_clock: object) -> None:
     async def slowly(_step: str) -> None:
         await trio.sleep(1)
@@ -443,6 +447,7 @@ async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(auto
         assert names_in((await client.post(done["certificate"]))[1]) == {"www.example.com"}
 
 
+@pytest.mark.exhaustive
 async def test_order_with_other_names_does_not_replace_csr_of_running_order() -> None:
     reached = trio.Event()
     resume = trio.Event()
@@ -498,6 +503,7 @@ async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_a
         assert len(server.harness.ca.placed) == 1
 
 
+@pytest.mark.exhaustive
 async def test_next_leader_places_no_order_for_a_client_that_has_ordered_again(autojump_clock: object) -> None:
     reached = trio.Event()
     resume = trio.Event()

@@ -141,6 +141,7 @@ async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile
         assert len(server.harness.state.certificates) == 1
 
 
+@pytest.mark.exhaustive
 async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None:
     async def fail_unavailable(_step: str) -> None:
         raise AcmeDirectoryUnavailable("the CA does not answer")
@@ -161,6 +162,7 @@ async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None
                 assert "the CA 'test' is unavailable, try again later: the CA does not answer" in problem["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
     closed = False
 
@@ -219,6 +221,7 @@ async def test_ca_rate_limit_is_reported_on_new_order() -> None:
         assert "would exceed a rate limit of the CA 'test'" in problem["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
     async with open_acme_test_server() as server:
         state = server.harness.state
@@ -444,6 +447,7 @@ async def test_order_forbidden_by_caa_is_rejected_early() -> None:
         await client.certificate("free.example.com")
 
 
+@pytest.mark.exhaustive
 async def test_own_order_limit_applies_unless_certificate_was_never_fetched() -> None:
     async with open_acme_test_server(common=CommonConfig(rate_limit_enabled=True)) as server:
         client = await server.registered()
@@ -524,6 +528,7 @@ async def test_orders_are_unavailable_while_older_nodes_can_lead(
         )
 
 
+@pytest.mark.exhaustive
 async def test_csr_with_account_key_is_rejected() -> None:
     async with open_acme_test_server() as server:
         keys = [generate_private_key(KeyType.EC256), generate_private_key(KeyType.RSA2048)]
@@ -538,6 +543,7 @@ async def test_csr_with_account_key_is_rejected() -> None:
             assert "the key of an ACME account" in problem["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_csr_with_compromised_key_of_earlier_version_is_rejected() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()

@@ -36,6 +36,7 @@ async def test_window_follows_plan_and_is_due_after_bulk_operation() -> None:
         assert datetime.fromisoformat(record["suggestedWindow"]["end"]) <= now
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["by its client", "by its owner"])
 async def test_revoked_certificate_is_due_immediately(how: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -61,6 +62,7 @@ async def test_revoked_certificate_is_due_immediately(how: str) -> None:
         assert (await get_renewal_info(server, chain))[0] == 404
 
 
+@pytest.mark.exhaustive
 async def test_a_deleted_certificate_that_is_still_valid_keeps_its_window() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -76,6 +78,7 @@ async def test_a_deleted_certificate_that_is_still_valid_keeps_its_window() -> N
         assert [(await get_renewal_info(server, pem))[0] for pem in (first, second)] == [404, 404]
 
 
+@pytest.mark.exhaustive
 async def test_same_serial_at_two_cas_has_separate_windows() -> None:
     async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
         server.harness.ca.next_serial = other.next_serial = lambda: 3

@@ -74,6 +74,7 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
         assert list_validity_at_ca(server, *chains) == [False] * 3
 
 
+@pytest.mark.exhaustive
 async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
     async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
         server.harness.ca.next_serial = other.next_serial = lambda: 3
@@ -84,6 +85,7 @@ async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
         assert (list_validity_at_ca(server, first), other.revoked) == ([False], [])
 
 
+@pytest.mark.exhaustive
 async def test_revoking_current_certificate_promotes_other_hosts_certificate() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -115,6 +117,7 @@ async def test_replaced_certificate_is_not_promoted_after_revocation(with_replac
         assert await revoke(client, old) == (200, "")
 
 
+@pytest.mark.exhaustive
 async def test_other_accounts_need_delete_permission_to_revoke() -> None:
     async with open_acme_test_server() as server:
         _, chain = await (await server.registered()).certificate(WWW)
@@ -158,6 +161,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
         assert list_validity_at_ca(server, chain) == [False]
 
 
+@pytest.mark.exhaustive
 async def test_already_revoked_follows_the_ca() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -297,6 +301,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
         assert server.harness.ca.has_revoked(old) is False
 
 
+@pytest.mark.exhaustive
 async def test_compromised_key_is_rejected_in_new_orders() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -309,6 +314,7 @@ async def test_compromised_key_is_rejected_in_new_orders() -> None:
         await client.certificate(WWW)
 
 
+@pytest.mark.exhaustive
 async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -332,6 +338,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         assert list_validity_at_ca(server, rsa, ecdsa, new) == [False, False, True]
 
 
+@pytest.mark.exhaustive
 async def test_key_compromise_revokes_current_certificate_without_replaces() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -372,6 +379,7 @@ async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_it
         assert list_validity_at_ca(server, chain) == [False]
 
 
+@pytest.mark.exhaustive
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
     """Anyone who sees a certificate knows its serial number and names, and can sign a lookalike."""
     async with open_acme_test_server() as server:

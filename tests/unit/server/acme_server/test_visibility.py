@@ -73,6 +73,7 @@ async def test_a_client_that_registers_again_at_each_start_has_one_certificate()
         assert len(certificates) == 3  # several clients have these names
 
 
+@pytest.mark.exhaustive
 async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:

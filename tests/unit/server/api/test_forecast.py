@@ -169,6 +169,7 @@ async def test_failing_renewal_forecasts_expiry_and_revocation_is_immediate(api:
     assert (await forecast(api))["until"] == -1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("facts", "until"),
     [

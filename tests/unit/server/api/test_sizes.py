@@ -164,6 +164,7 @@ async def test_global_search_counts_only_the_words_that_it_uses() -> None:
     assert "only the first 300 characters" in " ".join(result["gaps"])
 
 
+@pytest.mark.exhaustive
 async def test_limits_are_documented_in_openapi_and_manual() -> None:
     async with open_api() as api:
         schemas = (await (await api.client.get("/swagger/doc.json")).get_json())["components"]["schemas"]

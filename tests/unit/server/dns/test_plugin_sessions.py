@@ -84,6 +84,7 @@ async def test_open_sessions_end_with_their_scope(tmp_path: Path) -> None:
             await holding.put_txt(NAME, "one")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "error"),
     [

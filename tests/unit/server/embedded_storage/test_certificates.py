@@ -46,6 +46,7 @@ def connect(folder: Path, client: str, server: str) -> ssl.SSLObject:
     return ends[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("client", ["old", "both", "new"])
 @pytest.mark.parametrize("server", ["old", "both", "new"])
 def test_nodes_authenticate_each_other_during_secret_rotation(tmp_path: Path, client: str, server: str) -> None:

@@ -66,6 +66,7 @@ def test_forget_is_advised_only_without_a_stateful_set() -> None:
     assert "forget" not in describe_remedy_for_down_servers(build_servers("LVv"), follows_stateful_set=True)
 
 
+@pytest.mark.exhaustive
 async def test_members_change_only_on_a_valid_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flags = Flags(ring_instance_id="pod-2", ring_instance_addr="127.0.0.5")
     with kubernetes_api(tmp_path) as api:

@@ -66,6 +66,7 @@ async def test_expensive_computations_run_one_at_a_time():
     assert second_call.cancelled_caught
 
 
+@pytest.mark.exhaustive
 async def test_nested_limit_shortens_entries_and_keeps_their_counts():
     certificate = pem(make_certificate("shop.example.com", "shop.example.com", by="Other CA"))
     found = [{"certificate": certificate, "place": f"web{number}:443"} for number in range(300)]

@@ -154,6 +154,7 @@ async def test_invalid_stored_account_is_reported_and_unchanged(autojump_clock: 
         assert (await storage.get(ACCOUNT)).version == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [STORAGE_DOWN, StorageDenied("no permission to read")])
 async def test_storage_outage_blocks_only_nodes_without_loaded_account(
     autojump_clock: MockClock, error: Exception

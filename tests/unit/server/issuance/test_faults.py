@@ -97,6 +97,7 @@ async def test_retry_after_date_uses_local_clock_without_date_header(autojump_cl
         assert caught.value.retry_after == 7200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["/newOrder", "/authz/1", "/challenge/1", "/finalize/1", "/certificate/1"])
 @pytest.mark.parametrize("code", ["rateLimited", "serverInternal"])
 async def test_retry_after_is_reported_at_every_order_step(autojump_clock: MockClock, path: str, code: str) -> None:
@@ -182,6 +183,7 @@ async def test_a_refused_nonce_is_replaced_by_the_one_that_comes_with_the_refusa
     assert ("HEAD", "/newNonce") not in ca.requests[before:]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["/newOrder", "/challenge", "/finalize", "/certificate", "/authz", "/newAccount"])
 async def test_issuance_survives_a_lost_response(tmp_path: Path, autojump_clock: MockClock, path: str) -> None:
     ca = FakeCa(lost=[path])

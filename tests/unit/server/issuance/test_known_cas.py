@@ -220,6 +220,7 @@ async def test_order_waiting_for_csr_yields_to_request_with_csr(
     assert ca.count("finalize") == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["", *(name for name, quirks in CAS.items() if quirks.reuses or quirks.lists)])
 @pytest.mark.parametrize("lost", [1, 2])
 async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock, name: str, lost: int) -> None:
@@ -232,6 +233,7 @@ async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock,
     assert len(ca.placed) == ca.count("finalize") == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lists", ["array", "object"])
 async def test_unrelated_order_is_not_mistaken_for_lost_order(autojump_clock: MockClock, lists: str) -> None:
     ca = FakeCa(quirks=CaQuirks(lists=lists))

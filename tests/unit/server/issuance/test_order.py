@@ -99,6 +99,7 @@ async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
     assert [path for _, path in ca.requests[before:]].count("/newAccount") == 2  # looked for, then registered
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("rejection", [(500, {}), refusal("unauthorized", "", 401)])
 async def test_account_is_registered_again_if_lookup_by_key_finds_none(
     autojump_clock: MockClock, rejection: Answer

@@ -97,6 +97,7 @@ async def test_url_is_checked_in_a_process(monkeypatch: pytest.MonkeyPatch) -> N
         await send.is_usable_apprise_url(EMAIL)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("recipients", "addresses"),
     [

@@ -337,6 +337,7 @@ async def test_encrypted_id_token_is_reported_as_unsupported(bench: Bench) -> No
         await bench.log_in()
 
 
+@pytest.mark.exhaustive
 async def test_short_and_encryption_keys_are_ignored() -> None:
     with warnings.catch_warnings(action="ignore", category=SecurityWarning):
         short = RSAKey.generate_key(1024, {"kid": "first"})
@@ -400,6 +401,7 @@ async def test_token_endpoint_error_is_one_short_line(bench: Bench, response: ht
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("last", ["openid-configuration", "token", "keys", "userinfo"])
 @pytest.mark.parametrize(
     ("response", "message"),

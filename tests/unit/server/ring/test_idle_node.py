@@ -35,6 +35,7 @@ def test_unknown_server_on_the_same_storage_never_leads() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_storage_that_fails_only_writes_is_noticed_by_the_next_heartbeat(monkeypatch) -> None:
     async def scenario(harness: Harness) -> None:
         node = await start_idle_node(harness)
@@ -59,6 +60,7 @@ def test_rollback_is_noticed_by_the_next_heartbeat() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_second_node_joins_without_a_leader_change() -> None:
     async def scenario(harness: Harness) -> None:
         first = await start_idle_node(harness)

@@ -89,6 +89,7 @@ async def start_quiet_node(harness: Harness) -> tuple[Running, StorageMember]:
     return node, member
 
 
+@pytest.mark.exhaustive
 def test_idle_node_is_healthy_without_writes_and_notices_a_full_disk_within_five_minutes() -> None:
     async def scenario(harness: Harness) -> None:
         node, member = await start_quiet_node(harness)
@@ -111,6 +112,7 @@ def test_idle_node_is_healthy_without_writes_and_notices_a_full_disk_within_five
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "write",
     [
@@ -183,6 +185,7 @@ def test_restore_command_finds_a_quiet_leader() -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["none", "full disk", "deposed storage"])
 def test_second_node_never_leads_beside_a_quiet_node_and_joins(fault: str) -> None:
     async def scenario(harness: Harness) -> None:

@@ -76,6 +76,7 @@ def test_last_node_takes_over_and_reports_when(size: int) -> None:
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> None:
     async def scenario(harness: Harness) -> None:
         nodes = [await harness.start(number) for number in (1, 2, 3)]
@@ -109,6 +110,7 @@ def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None
     virtually(scenario)
 
 
+@pytest.mark.exhaustive
 def test_isolated_leader_never_reports_itself_unreachable() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)

@@ -92,6 +92,7 @@ async def test_operation_starts_only_after_the_previewed_count_is_typed() -> Non
         assert operation.created_by.startswith("API key, request ")
 
 
+@pytest.mark.exhaustive
 async def test_operation_can_be_paused_and_resumed() -> None:
     async with open_admin_session("alice") as (_, admin):
         page = await start_operation(admin, await open_preview(admin, kind="renew", all="on"), 1)
@@ -121,6 +122,7 @@ async def test_abort_needs_confirmation_and_is_final() -> None:
             assert record["state"] in element.text.lower()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_admin_session("alice", "bob") as (_, admin):
@@ -133,6 +135,7 @@ async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
             assert not any(serial in preview.id("preview-details").text for serial in serials)
 
 
+@pytest.mark.exhaustive
 async def test_key_type_migration_is_spread_over_days() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice", "bob", "carol")
@@ -148,6 +151,7 @@ async def test_key_type_migration_is_spread_over_days() -> None:
         assert "ECDSA P-256" in page.id("details").text
 
 
+@pytest.mark.exhaustive
 async def test_drill_replaces_a_sample_and_is_labelled_on_every_page() -> None:
     async with open_admin_session("alice", "bob", "carol") as (_, admin):
         preview = await open_preview(admin, await find_scenario_url(admin, "drill"))
@@ -159,6 +163,7 @@ async def test_drill_replaces_a_sample_and_is_labelled_on_every_page() -> None:
         assert "Drill" in (await admin.get()).id("progress").text
 
 
+@pytest.mark.exhaustive
 async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
     async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
         await issue_certificates(api, clock, "alice")
@@ -189,6 +194,7 @@ async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
         assert started.goes_to == "operation?id=1&said=started"
 
 
+@pytest.mark.exhaustive
 async def test_link_prefills_form_and_preview_links_back() -> None:
     async with open_admin_session("alice") as (_, admin):
         page = await admin.get(
@@ -204,6 +210,7 @@ async def test_link_prefills_form_and_preview_links_back() -> None:
         assert back.form("operation-preview").values | {"form_token": ""} == values | {"form_token": ""}
 
 
+@pytest.mark.exhaustive
 async def test_selection_by_ari_offers_serial_numbers_if_the_ca_lacks_ari() -> None:
     async with open_admin_session("alice") as (api, admin):
         with_ari = await open_preview(admin, "operation-new?kind=replace&ari=on")
@@ -241,6 +248,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(typed: dict[
         assert {name: form_values.get(name) for name in typed} == typed
 
 
+@pytest.mark.exhaustive
 async def test_bulk_operations_require_admin() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice")
@@ -287,6 +295,7 @@ def test_failures_are_grouped_by_error_message() -> None:
     assert (second, [id.key for id in others]) == (("dns", "no record"), ["alice/www"])
 
 
+@pytest.mark.exhaustive
 async def test_the_confirmation_does_not_apply_to_other_certificates_of_the_same_number() -> None:
     async with open_api() as api:
         first = await api.services.certificates.actions.request(ALICE, certificate_params(domain="a.example.com"))

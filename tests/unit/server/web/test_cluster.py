@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, cast
 
+import pytest
+
 from acme_manager.common.errors import Conflict, NoQuorum, NotFound
 from acme_manager.domain.access.token import Scope
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT, RaftServer, describe_down_voters
@@ -80,6 +82,7 @@ class Two(SingleNode):
         return [{"name": name, "state": "ACTIVE"} for name in ("node-1", "node-2")]
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_members_leader_and_missing_nodes() -> None:
     async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         page = await (await administrator(api)).get("cluster")

@@ -18,6 +18,7 @@ from tests.unit.server.web.browser import administrator, owner
 SHOP = make_certificate("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA")
 
 
+@pytest.mark.exhaustive
 async def test_uploaded_certificate_can_be_taken_over_with_prefilled_request() -> None:
     async with open_api() as api:
         alice = await owner(api)
@@ -34,6 +35,7 @@ async def test_uploaded_certificate_can_be_taken_over_with_prefilled_request() -
         assert parse_qs(link.partition("?")[2])["owner"] == ["alice"]
 
 
+@pytest.mark.exhaustive
 async def test_takeover_is_for_the_hosts_owner_or_the_viewer() -> None:
     async with open_api() as api:
         await api.services.access.teams.save_team("shop", Team(names=("*.example.com",)))
@@ -69,6 +71,7 @@ async def test_upload_with_private_key_is_rejected() -> None:
         assert len((await alice.json("findings")).json) == 1
 
 
+@pytest.mark.exhaustive
 async def test_certificate_is_ignored_with_reason_until_a_date() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -119,6 +122,7 @@ async def test_certificate_with_a_managed_successor_is_called_replaced() -> None
         assert (found["verdict"], found["replaced"]) == ("ours", True)
 
 
+@pytest.mark.exhaustive
 async def test_overview_counts_a_certificate_until_nothing_uses_it():
     async with open_api() as api:
         alice = await owner(api)

@@ -131,6 +131,7 @@ async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_pat
         ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
@@ -203,6 +204,7 @@ async def test_generic_environment_variable_does_not_configure_a_provider() -> N
         assert "cloudflare" not in offered
 
 
+@pytest.mark.exhaustive
 async def test_dns_test_creates_real_record_and_offers_new_credentials_on_failure() -> None:
     async with open_audited() as api:
         settings = api.services.settings
@@ -228,6 +230,7 @@ async def test_dns_test_creates_real_record_and_offers_new_credentials_on_failur
         assert not named.root.all(id="credentials-link")
 
 
+@pytest.mark.exhaustive
 async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -245,6 +248,7 @@ async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
         assert (await bob.json("dns?q=tsig_key")).json["known"] == []  # variables can't be searched
 
 
+@pytest.mark.exhaustive
 async def test_dns_alerts_are_shown_first_to_affected_owners() -> None:
     async with open_api() as api:
         for one in (certificate("a.example", issuer="test"), certificate("b.example", issuer="test", owner="bob")):

@@ -119,6 +119,7 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         assert records == await (await api.client.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).get_json()
 
 
+@pytest.mark.exhaustive
 async def test_token_sees_allowed_issuers_and_own_counts() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(certificate("a.example", issuer="test"))

@@ -52,6 +52,7 @@ async def test_owners_see_own_windows_and_search_filters() -> None:
         assert len((await Browser(api).json("ratelimits")).json) == 2
 
 
+@pytest.mark.exhaustive
 async def test_page_explains_unused_or_disabled_limits() -> None:
     async with open_api() as api:
         page = await (await administrator(api)).get("ratelimits")

@@ -20,6 +20,7 @@ async def make(api: Api, *owners: str) -> None:
         await api.harness.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", ["", "certificates", "tokens", "ratelimits"])
 async def test_browsers_get_relative_redirect(page: str) -> None:
     async with open_api() as api:

@@ -24,6 +24,7 @@ def site():
     return website.build() / "site"
 
 
+@pytest.mark.exhaustive
 def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     sources = [
         path for path in website.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
@@ -37,6 +38,7 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
 
 
+@pytest.mark.exhaustive
 async def test_links_of_released_programs_reach_a_page_and_its_anchor(site):
     """See "Change the manual" in docs/internals/common-changes.md for how to keep such a link working."""
     lines = (website.ROOT / "tests/data/released_manual_links.txt").read_text().splitlines()
@@ -61,6 +63,7 @@ def test_all_code_blocks_are_rendered_and_nothing_is_loaded_from_other_hosts(sit
         assert not re.search(r'<(link|script|img)\b[^>]*(href|src)="(\w+:)?/', html), page
 
 
+@pytest.mark.exhaustive
 def test_links_are_adapted_to_the_website():
     places = {"docs/a/b.md": "a/b.md", "CHANGELOG.md": "changelog.md"}
     text = "[log](../../CHANGELOG.md#fixes) [`LICENSE`](../../LICENSE) [gone](gone.md) `[code](../../LICENSE)`"
@@ -98,6 +101,7 @@ async def test_former_addresses_redirect_relatively():
             assert (response.status_code, response.headers["Location"]) == (303, target)
 
 
+@pytest.mark.exhaustive
 async def test_files_are_compressed_cached_and_restricted_to_their_own_scripts(site):
     async with open_api() as api:
         page = await api.client.get("/ui/manual/index.html", headers={"Accept-Encoding": "gzip"})

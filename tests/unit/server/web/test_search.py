@@ -101,6 +101,7 @@ async def test_name_matches_rank_before_serial_number_matches() -> None:
         assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
 
 
+@pytest.mark.exhaustive
 async def test_results_and_suggestions_respect_permissions() -> None:
     async with open_api() as api:
         add_sample_data(api)

@@ -103,6 +103,7 @@ async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate
         assert "still have the revoked certificate and its key: mx1." in output
 
 
+@pytest.mark.exhaustive
 async def test_untrusted_certificate_is_critical_until_it_is_renewed():
     async with open_cli() as cli:
         await cli.run(REQUEST)

@@ -19,6 +19,7 @@ def report_newer_version(cli: Cli) -> None:
     cli.scene.services.hosts.reports.accept_report("shop", report, sender="")
 
 
+@pytest.mark.exhaustive
 async def test_dry_run_changes_nothing():
     async with open_cli() as cli:
         before = cli.scene.snapshot(), len(cli.scene.harness.ca.placed)
@@ -32,6 +33,7 @@ async def test_dry_run_changes_nothing():
         assert (cli.scene.snapshot(), len(cli.scene.harness.ca.placed)) == before
 
 
+@pytest.mark.exhaustive
 async def test_script_needs_allow_in_use_to_drop_a_name():
     async with open_cli() as cli:
         report_newer_version(cli)
@@ -58,6 +60,7 @@ async def test_advised_option_accepts_another_ca_and_reports_no_removed_names():
         assert "removed" not in output
 
 
+@pytest.mark.exhaustive
 async def test_advised_command_keeps_the_name():
     async with open_cli() as cli:
         report_newer_version(cli)
@@ -66,6 +69,7 @@ async def test_advised_command_keeps_the_name():
         assert LOST_NAME in (await cli.json(RENEW))["san"]
 
 
+@pytest.mark.exhaustive
 async def test_person_is_asked_on_a_terminal(monkeypatch):
     for module in ("output", "commands.certificates.renew"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)

@@ -57,6 +57,7 @@ async def test_revocation_previews_name_the_other_certificates_that_the_caller_m
         assert "twin" not in await cli.text("certificate revoke shop/mx --dry-run", SHOP)
 
 
+@pytest.mark.exhaustive
 async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_id():
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -91,6 +92,7 @@ async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_le
                 await certificates.request(ALICE, certificate_params(name="twin", csr=csr))
 
 
+@pytest.mark.exhaustive
 async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
     async with open_cli() as cli:
         services = cli.scene.services
@@ -113,6 +115,7 @@ async def test_a_plan_warns_if_the_file_omits_reuse_key(tmp_path):
         assert "pinned key of shop/mx" in await cli.text(f"apply -f {tmp_path}/mx.yml --dry-run")
 
 
+@pytest.mark.exhaustive
 async def test_updates_show_the_lists_that_they_replace():
     async with open_cli() as cli:
         await cli.run(f"{REQUEST} --label tier=gold")
@@ -121,6 +124,7 @@ async def test_updates_show_the_lists_that_they_replace():
         assert "old.blog.example" in (await cli.run("team update blog --protect-name new.blog.example")).stderr
 
 
+@pytest.mark.exhaustive
 async def test_output_omits_the_default_owner():
     async with open_cli() as cli:
         await cli.run("certificate request blog.example --name blog --owner default --issuer test --reuse-key")

@@ -37,6 +37,7 @@ async def test_confirmed_flaw_is_shown_until_a_good_version_arrives(fault):
         assert (await cli.json("certificate show shop/new"))["warnings"] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["no chain", "expired"])
 async def test_request_warns_about_a_flawed_first_version(fault):
     async with open_cli() as cli:

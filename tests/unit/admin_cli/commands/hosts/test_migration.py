@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from ipaddress import ip_address
 from unittest import mock
 
+import pytest
 import trio
 from structlog.testing import capture_logs
 
@@ -48,6 +49,7 @@ async def list_selected_names(host):
     return [selected["names"] for selected in (await host.send("status"))["certificates"]]
 
 
+@pytest.mark.exhaustive
 async def test_script_confirms_a_selection_and_gets_the_results():
     async with add_host() as (site, host):
         assert host.id in await site.run("host migrations")
@@ -66,6 +68,7 @@ async def test_script_confirms_a_selection_and_gets_the_results():
         assert f"{BLOG}: Migrated" in await site.run("host confirm web-7")
 
 
+@pytest.mark.exhaustive
 async def test_page_and_terminal_offer_the_checks_on_the_lan():
     async with add_host() as (site, host):
         configure_common(site.api.services, automatic_endpoints=True, admin_lan_endpoints=True)

@@ -52,6 +52,7 @@ async def test_apply_creates_certificates_with_the_chain_unless_the_file_decline
         assert "bundle: false" in await cli.text("export")
 
 
+@pytest.mark.exhaustive
 async def test_advised_command_makes_a_certificate_shareable(tmp_path):
     (tmp_path / "own.csr").write_bytes(base64.b64decode(csr_for("own.example.com")))
     async with open_cli() as cli:

@@ -69,6 +69,7 @@ async def test_dns_secrets_never_come_from_arguments():
         await cli.confirm("dns delete lab")
 
 
+@pytest.mark.exhaustive
 async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
     monkeypatch.setattr("acme_manager.admin_cli.commands.issuers.dns_credentials.can_prompt", lambda: True)
     monkeypatch.setattr(
@@ -89,6 +90,7 @@ async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
             assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == expected
 
 
+@pytest.mark.exhaustive
 async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
     async with open_cli() as cli:
         await given_stored_dns_credentials(cli.scene)
@@ -104,6 +106,7 @@ async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
         await cli.confirm(f"{update} --zone c.example")
 
 
+@pytest.mark.exhaustive
 async def test_refused_deletion_of_dns_credentials_lists_certificates_together_by_name():
     async with open_cli() as cli:
         await given_stored_dns_credentials(cli.scene)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
@@ -45,6 +47,7 @@ async def test_status_names_the_removed_name():
         assert "is not served by web2." in str(await cli.json("certificate show shop/blog"))
 
 
+@pytest.mark.exhaustive
 async def test_split_ends_the_alert_once_every_host_serves_the_name():
     async with open_cli() as cli:
         await request(cli, "blog", "wiki", "docs")
@@ -62,6 +65,7 @@ async def test_split_ends_the_alert_once_every_host_serves_the_name():
         assert await has_removal_alert(cli)
 
 
+@pytest.mark.exhaustive
 async def test_merged_certificate_has_no_outage():
     delete = "certificate delete shop/wiki --dry-run"
     async with open_cli() as cli:
@@ -78,6 +82,7 @@ async def test_merged_certificate_has_no_outage():
         assert "In use" not in output
 
 
+@pytest.mark.exhaustive
 async def test_short_list_points_to_failed_first_requests():
     async with open_cli() as cli:
         assert "has failed" not in await cli.text("certificate list")

@@ -30,6 +30,7 @@ async def get_default_owner(api: Api, headers: dict[str, str] = ADMIN) -> str:
     return (await response.get_json())["default_owner"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("owner", ["default", "shop"])
 async def test_omitted_owner_is_default_or_only_owner(owner: str) -> None:
     async with open_api() as api:

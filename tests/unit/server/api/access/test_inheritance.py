@@ -158,6 +158,7 @@ async def test_reserved_dns_credentials_and_pending_csrs_need_a_confirmation():
         assert "pending CSRs (1), reserved DNS credentials (1)" in refusal
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("revoke", "status"), [("true", 204), ("false", 409)])
 async def test_deleted_certificate_needs_a_confirmation_only_if_it_is_restorable(revoke, status):
     async with open_api() as api:
@@ -167,6 +168,7 @@ async def test_deleted_certificate_needs_a_confirmation_only_if_it_is_restorable
         await send(api, "PUT /team/alice", status, {"groups": ["new"]})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("old_groups", [[], ["old"]])
 async def test_successor_without_groups_needs_the_confirmation_for_its_first_new_group(old_groups):
     async with open_api() as api:
@@ -191,6 +193,7 @@ async def test_own_certificates_of_a_successor_need_no_confirmation():
         await send(api, "PUT /team/alice", 204, {"groups": ["new"]})
 
 
+@pytest.mark.exhaustive
 async def test_existing_team_inherits_on_the_command_line():
     async with open_cli() as cli:
         for command in ("create games", "delete games --yes", "create games", "update games --inherit"):
@@ -198,6 +201,7 @@ async def test_existing_team_inherits_on_the_command_line():
         assert cli.scene.services.access.identities.get(ObjectKind.TEAM, "games").inherits
 
 
+@pytest.mark.exhaustive
 async def test_successor_learns_who_revoked_a_certificate_only_after_a_confirmation(monkeypatch):
     async with open_audited() as api:
         await api.harness.certificates.request(ALICE, certificate_params(name="www"))

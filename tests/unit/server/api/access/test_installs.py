@@ -92,6 +92,7 @@ async def add_host(api, host, certificate=None, *, listed=False, only_installs=F
     return token
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["rename", "rights"])
 async def test_report_replaces_the_entry_that_the_token_no_longer_covers(change):
     async with open_api() as api:
@@ -120,6 +121,7 @@ async def test_only_a_person_takes_the_key_from_installing_hosts():
         await send(api, None, "PUT", "/certificate?owner=alice", update)
 
 
+@pytest.mark.exhaustive
 async def test_single_host_and_reinstalled_requester_can_replace_the_key():
     async with open_api() as api:
 
@@ -218,6 +220,7 @@ async def test_replacement_is_compared_with_the_last_names(revoke, has_unrelated
             assert (await send(api, token, "GET", "/certificate/shared"))["private_key"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["shared", "www"])
 async def test_granting_a_successor_repairs_the_entry_with_the_first_name(name):
     async with open_api() as api:
@@ -234,6 +237,7 @@ async def test_granting_a_successor_repairs_the_entry_with_the_first_name(name):
             assert await list_granted_ids(api, token) == {name: None if name == "shared" else "shared"}
 
 
+@pytest.mark.exhaustive
 async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted():
     async with open_api() as api:
         await create_certificate(api, SHARED)
@@ -248,6 +252,7 @@ async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted()
         assert await list_granted_ids(api, token) == {"www": None, "shared": None}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("program", "dependent_count"), [("acme-manager-client/1", 0), ("curl", 1)])
 async def test_agent_that_dropped_a_certificate_is_not_an_api_client(program, dependent_count):
     async with open_api() as api:
@@ -275,6 +280,7 @@ async def test_retired_agent_is_not_an_api_client():
         assert programs == {"acme-manager-client/2", "curl"}
 
 
+@pytest.mark.exhaustive
 async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_report():
     async with open_api() as api:
 

@@ -167,6 +167,7 @@ async def test_hand_over_of_an_expired_token_ends_the_secret_that_the_person_kno
         assert await is_accepted(api, result["new_secrets"][0]["token"])
 
 
+@pytest.mark.exhaustive
 async def test_extended_token_keeps_renewing_itself_within_a_longer_renewal_period():
     clock = MovableClock()
     async with open_api(clock=clock) as api:

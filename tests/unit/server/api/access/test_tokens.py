@@ -97,6 +97,7 @@ async def test_self_without_bearer_token_is_treated_as_id() -> None:
         assert (response.status_code, (await response.get_json())["type"]) == (404, "/problems/token-not-found")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "message"),
     [

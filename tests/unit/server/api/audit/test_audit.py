@@ -59,6 +59,7 @@ async def test_every_mutating_route_has_audit_action_or_is_exempt() -> None:
         assert changing - actions(api).keys() == EXEMPT
 
 
+@pytest.mark.exhaustive
 async def test_entries_record_actor_action_and_object() -> None:
     async with open_audited() as api:
         bearer, client = api.token(), api.client
@@ -115,6 +116,7 @@ async def test_entries_record_actor_action_and_object() -> None:
         assert "there is no member 'node-9'" in recorded[0]["error"]
 
 
+@pytest.mark.exhaustive
 async def test_credential_in_wrong_field_is_rejected_and_not_recorded() -> None:
     api_key, code = "an-api-key-of-some-length", InvitationCode.generate().text
     common = CommonConfig(api_keys=(ApiKey(hash=hash_secret(api_key), purpose="Anna"),))
@@ -132,6 +134,7 @@ async def test_credential_in_wrong_field_is_rejected_and_not_recorded() -> None:
             assert pasted not in (await (await api.client.get("/metrics")).get_data(as_text=True))
 
 
+@pytest.mark.exhaustive
 async def test_entries_include_credential_purpose_and_changes() -> None:
     keys = (ApiKey(hash=hash_secret("bobs"), purpose="Bob, phone"), ApiKey(hash=hash_secret("admin"), purpose="Anna"))
     async with open_api(common=CommonConfig(api_keys=keys)) as api, audited(api):
@@ -170,6 +173,7 @@ async def test_entries_include_credential_purpose_and_changes() -> None:
         assert len(await entries(api, "?q=PHONE")) == 1
 
 
+@pytest.mark.exhaustive
 async def test_owners_see_own_entries_and_api_key_sees_all() -> None:
     async with open_audited() as api:
         alice, bob = api.token(), api.token(Scope.CREATE, username="bob")
@@ -191,6 +195,7 @@ async def test_owners_see_own_entries_and_api_key_sees_all() -> None:
         assert (verdict["ok"], verdict["entries"], verdict["breaks"]) == (True, 1, [])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "named"),
     [
@@ -208,6 +213,7 @@ async def test_invalid_query_error_names_field(query: str, named: str) -> None:
         assert (await response.get_json())["complaints"][0]["field"] == named
 
 
+@pytest.mark.exhaustive
 async def test_repeated_rejections_are_recorded_once() -> None:
     async with open_audited() as api:
         for number in range(50):

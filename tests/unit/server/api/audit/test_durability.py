@@ -74,6 +74,7 @@ async def test_change_has_one_entry_after_a_crash_at_any_write(method: str, path
     assert "error" not in entry, "the result is stored before the response"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("successor_has_final_entry", [False, True])
 async def test_returned_key_is_recorded_once_after_a_failover(
     successor_has_final_entry: bool, autojump_clock: MockClock
@@ -146,6 +147,7 @@ async def test_next_leader_finds_the_outcome_of_a_token_change(method: str, suff
     assert outcomes == {("Failed", 200), ("Success", 401)}
 
 
+@pytest.mark.exhaustive
 async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> None:
     storage = RecordingStorage()
     async with open_api(storage=storage) as api:
@@ -165,6 +167,7 @@ async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> No
         assert (entry["actor"], result["unconfirmed_revocations"]) == ("token t-alice-", [])
 
 
+@pytest.mark.exhaustive
 async def test_entries_name_each_issued_and_revoked_certificate() -> None:
     async with open_api() as api, audited(api):
         headers = api.token(purpose="pipeline")

@@ -74,6 +74,7 @@ async def test_owners_export_own_entries_with_formulas_escaped(autojump_clock: M
         assert await (await api.client.head(EXPORT, headers=ADMIN)).get_data() == b""
 
 
+@pytest.mark.exhaustive
 async def test_ui_export_uses_page_filters(autojump_clock: MockClock) -> None:
     async with open_api() as api, audited(api):
         await fill(api, 60)

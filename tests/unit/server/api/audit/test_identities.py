@@ -27,6 +27,7 @@ async def create_token(api: Api, owner: str) -> tuple[Any, dict[str, str]]:
     return token, {"Authorization": f"Bearer {token['token']}"}
 
 
+@pytest.mark.exhaustive
 async def test_filters_find_a_revoked_token_by_name() -> None:
     async with open_audited() as api:
         for owner in ("pay", "shop"):

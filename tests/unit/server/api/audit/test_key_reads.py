@@ -117,6 +117,7 @@ async def test_key_read_is_not_recorded_again_after_a_restart(
         assert actors == ["token t-alice-", "token t-alice-read", "token t-alice-read-create"]
 
 
+@pytest.mark.exhaustive
 async def test_serial_number_and_fingerprint_find_every_download() -> None:
     async with open_api() as api, audited(api):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())

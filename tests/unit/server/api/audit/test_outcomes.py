@@ -31,6 +31,7 @@ async def test_write_without_a_response_has_an_unknown_outcome(error, monkeypatc
         assert entry["result"] == "Unknown"
 
 
+@pytest.mark.exhaustive
 async def test_search_for_deletions_finds_a_deletion_with_revocation():
     async with open_audited() as api:
         headers = api.token()
@@ -43,6 +44,7 @@ async def test_search_for_deletions_finds_a_deletion_with_revocation():
             assert entry["event"] == "Revoked and deleted a certificate"
 
 
+@pytest.mark.exhaustive
 async def test_search_for_deletions_finds_a_revocation_in_the_web_ui():
     async with open_audited() as api:
         await api.client.post("/api/v1/certificate", json=BODY | {"name": "web"}, headers=api.token())

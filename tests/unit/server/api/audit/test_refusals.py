@@ -45,6 +45,7 @@ async def test_denied_request_is_found_by_each_requested_name() -> None:
         assert (entry["owner"], entry["object"], entry["names"]) == ("alice", "bob/web", "a.example b.example")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("leads", [True, False])
 async def test_every_node_records_denied_reads_once(leads: bool, autojump_clock: object) -> None:
     async with open_audited() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
@@ -65,6 +66,7 @@ def test_invented_targets_cannot_flood_the_log() -> None:
     assert [summary.count for summary in throttle.pop_due_summaries(60_000)] == [899]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "leads", "action"),
     [("POST", True, "token.create"), ("GET", True, "access.denied"), ("GET", False, "access.denied")],

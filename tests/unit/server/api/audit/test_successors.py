@@ -23,6 +23,7 @@ async def request_www(api: Api, domain: str) -> None:
     await call(api, "POST", "certificate?owner=alice", json={"name": "www", "issuer": "test", "domain": domain})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("first_format", "second_format"), [(OLD, OLD), (OLD, NEW), (NEW, NEW)])
 async def test_successor_reveals_no_entry_of_a_deleted_certificate(
     first_format: int, second_format: int, monkeypatch: pytest.MonkeyPatch

@@ -134,6 +134,7 @@ async def test_invalid_transfer_is_rejected() -> None:
         assert "this server's own" in (await transfer(api, "acme-server"))["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_selected_certificates_are_transferred_in_ui() -> None:
     async with open_api() as api:

@@ -111,6 +111,7 @@ async def test_certificates_from_imports_and_acme_clients_are_only_deleted():
         assert owner.api.harness.ca.revoked == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("user_agent", ["acme-manager/0.1.0", "acme-manager-client/0.1.0"])
 async def test_earlier_releases_of_the_cli_and_the_agent_revoke_nothing(user_agent):
     async with open_owner() as owner:

@@ -31,6 +31,7 @@ def csr(*names: str) -> str:
     return base64.b64encode(signed.public_bytes(serialization.Encoding.PEM)).decode()
 
 
+@pytest.mark.exhaustive
 async def test_update_and_delete_report_certificates_still_valid() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
@@ -106,6 +107,7 @@ async def test_certificate_is_addressable_by_name() -> None:
         assert (await client.get(f"{PATH}/web", headers=caller)).status_code == 404
 
 
+@pytest.mark.exhaustive
 async def test_delete_accepts_all_spellings_of_revoke() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
@@ -344,6 +346,7 @@ async def test_manual_renewal_and_scheduled_renewal_in_list() -> None:
         assert entry["renewal"] == {"due": due, "code": "window", "window": window}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -372,6 +375,7 @@ async def test_revocation_reason_is_sent_to_ca() -> None:
         assert [reason for _, reason in api.harness.ca.revoked] == [1, 4, None]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("query", ["revoke=true&reason=7", "revoke=true&reason=nope", "reason=1"])
 async def test_invalid_or_unused_revocation_reason_is_rejected(query: str) -> None:
     async with open_api() as api:
@@ -382,6 +386,7 @@ async def test_invalid_or_unused_revocation_reason_is_rejected(query: str) -> No
         assert (await api.client.get(f"{PATH}/n", headers=api.token())).status_code == 200
 
 
+@pytest.mark.exhaustive
 async def test_update_and_delete_honor_if_match() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:

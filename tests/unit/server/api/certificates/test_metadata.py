@@ -82,6 +82,7 @@ async def test_filters_order_and_page_narrow_the_list(api: Api, query: str, expe
     assert await search_certificates(api, query) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "printed",
     [
@@ -180,6 +181,7 @@ async def test_pagination_skips_nothing_during_inserts_and_deletes(api: Api, sor
     assert set(seen) == initial_keys
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", [11, 1000])
 @pytest.mark.parametrize("sort", ["expires", "renewal_date", "updated_at", "renewal_count"])
 async def test_pagination_lists_each_certificate_once_during_renewals(api: Api, sort: str, step: int) -> None:
@@ -204,6 +206,7 @@ async def test_pagination_lists_each_certificate_once_during_renewals(api: Api, 
     assert seen == initial_keys
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "query", ["limit=-1", "limit=x", "limit=1e3", "offset=-1", "offset=%EF%BC%99", "sort=csr", "after=x"]
 )

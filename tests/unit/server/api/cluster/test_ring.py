@@ -119,6 +119,7 @@ async def test_dead_member_can_be_forgotten() -> None:
         assert (response.status_code, response.headers["Location"], cluster.forgotten) == (302, "#", ["<b>node-3"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "headers", "status", "words"),
     [
@@ -155,6 +156,7 @@ async def test_only_leader_forgets_member() -> None:
         assert (response.status_code, response.headers["Location"], leader.forgotten) == (302, "#", ["node-3"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("cluster", "status", "words"),
     [

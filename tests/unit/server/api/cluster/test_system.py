@@ -119,6 +119,7 @@ async def test_challenge_response_is_only_key_authorization() -> None:
         assert (await api.client.get("/.well-known/acme-challenge/")).status_code == 400
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "allowed"),
     [
@@ -135,6 +136,7 @@ async def test_wrong_method_response_lists_allowed_methods(method: str, path: st
         assert response.content_type == "application/problem+json"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "path", ["/nope", "/api/v1/token/", "/api/v1/certificate/a/b/c", "//evil.example/nope", "/swagger/../x"]
 )

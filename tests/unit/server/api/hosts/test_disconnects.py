@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
@@ -36,6 +37,7 @@ async def read_state_after(node, minutes):
     return host["status"], bool(host["disconnected_at"]), titles
 
 
+@pytest.mark.exhaustive
 async def test_host_is_disconnected_from_minutes_after_its_agent_stops_until_the_agent_is_back(autojump_clock):
     async with open_node() as node, run_detector(node):
         await send_report(node)

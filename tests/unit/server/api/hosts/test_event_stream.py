@@ -51,6 +51,7 @@ async def test_only_a_watched_change_ends_the_stream_and_a_hidden_change_leaves_
         assert hidden.events[1].list_version == hidden.events[0].list_version
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("loss", ["revoked", "narrowed", "rotated", "report-only", "expired"])
 async def test_token_that_loses_access_gets_no_further_event(loss, autojump_clock):
     async with open_node() as node:
@@ -75,6 +76,7 @@ async def test_token_that_loses_access_gets_no_further_event(loss, autojump_cloc
         assert len(stream.events) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("other_nodes", "seconds"), [(0, 10), (2, 5)])
 async def test_shutdown_ends_streams_and_spreads_the_reconnects(other_nodes, seconds, monkeypatch, autojump_clock):
     monkeypatch.setattr("acme_manager.server.services.hosts.streams.streams._RECONNECTS_PER_SECOND_AND_NODE", 1)

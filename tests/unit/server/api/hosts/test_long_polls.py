@@ -78,6 +78,7 @@ async def test_poll_times_out_and_wait_is_excluded_from_latency(
         assert took < 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wait", ["-1", "301", "soon", "nan", "inf"])
 async def test_invalid_wait_error_names_parameter(wait: str) -> None:
     async with open_api() as api:

@@ -47,6 +47,7 @@ def list_domains(api):
     return sorted(certificate.domain for certificate in api.harness.state.certificates.records())
 
 
+@pytest.mark.exhaustive
 async def test_host_gets_only_what_the_person_has_confirmed():
     async with open_api(lookup=make_lookup()) as api, audited(api):
         await api.harness.certificates.request(ALICE, certificate_params())
@@ -195,6 +196,7 @@ async def test_command_needs_an_ordinary_owner_a_clear_issuer_and_valid_names():
             assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 400, fields
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [DomainValidationFailed, IssuerRateLimited, IssuerUnavailable])
 async def test_failed_order_leaves_nothing_behind_and_holds_back_no_other(error, autojump_clock):
     async with open_api(lookup=make_lookup()) as api:
@@ -226,6 +228,7 @@ async def test_challenge_that_misses_the_new_route_points_to_dns(autojump_clock)
         assert "lead to this host" in (await host.order(UNFORWARDED))[UNFORWARDED]["error"]
 
 
+@pytest.mark.exhaustive
 async def test_certificates_that_the_host_does_not_use_are_taken_back():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG, UNFORWARDED)
@@ -270,6 +273,7 @@ async def test_host_does_not_regain_a_certificate_that_was_removed_from_its_toke
         assert await host.list_readable() == [SHOP]
 
 
+@pytest.mark.exhaustive
 async def test_enrolled_host_keeps_its_token_and_its_earlier_certificates():
     async with open_api(lookup=make_lookup()) as api:
         bearer = (await install(api, SHOP)).bearer
@@ -374,6 +378,7 @@ async def test_lock_out_ends_all_migrations_of_the_host():
         assert states == {interrupted.id: "declined", host.id: "ended", other_host.id: "proposed"}
 
 
+@pytest.mark.exhaustive
 async def test_failure_keeps_the_certificate_that_a_newer_migration_uses():
     async with open_api(lookup=make_lookup()) as api:
         older = await install(api, SHOP, BLOG)

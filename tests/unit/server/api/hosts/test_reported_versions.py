@@ -45,6 +45,7 @@ async def read_health(site):
     return (await site.read_details())["health"]["level"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reporter", ["current agent", "0.4.0 host", "0.4.0 destination", "script"])
 async def test_bundled_version_is_current_and_then_an_outage_from_revocation_to_deployment(reporter):
     async with open_site() as site:
@@ -63,6 +64,7 @@ async def test_bundled_version_is_current_and_then_an_outage_from_revocation_to_
         assert await read_health(site) == "healthy"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("renewed_after_minutes", [-10, 10])
 async def test_renewal_does_not_hide_an_expired_file(renewed_after_minutes):
     async with open_site() as site:

@@ -26,6 +26,7 @@ async def list_alerts(api):
     return await send(api, "GET /alerts?q=corp", 200)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("edit", "still_fails"),
     [

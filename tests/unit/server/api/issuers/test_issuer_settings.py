@@ -58,6 +58,7 @@ async def test_omitted_owners_do_not_open_dns_credentials():
             assert (await send(api, "PUT /dns/credentials/zone", 200, DNS | sent))["owners"] == owners
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("domain", ["*.example.com", "www.example.com"])
 async def test_transfer_needs_dns_credentials_for_the_new_owner(domain):
     async with open_api() as api:
@@ -258,6 +259,7 @@ async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer(
         assert not (await send(api, "PUT /issuers/ca", 201, CA))["default"]
 
 
+@pytest.mark.exhaustive
 async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_succeeds():
     async def has_alert():
         title = get_runbook_entry("lost credentials").format_title("zone")
@@ -282,6 +284,7 @@ async def test_switch_to_http_01_is_reported_until_it_is_undone_or_a_renewal_suc
         assert not await has_alert()
 
 
+@pytest.mark.exhaustive
 async def test_without_lego_existing_credentials_can_be_edited_but_none_added():
     body = {"provider": "dnsimple", "zones": ["example.com"], "fields": {"DNSIMPLE_OAUTH_TOKEN": "dnsimple_a_1"}}
     async with open_api() as api:

@@ -178,6 +178,7 @@ async def test_storage_outage_is_reported_and_memory_is_still_searched() -> None
         assert await find_kinds(api, sha256(earlier)) == ["earlier"]
 
 
+@pytest.mark.exhaustive
 async def test_later_searches_read_only_their_matches(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
         leaves = [await issue(api, f"{number}.example") for number in range(5)]

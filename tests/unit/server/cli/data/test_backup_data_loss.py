@@ -59,6 +59,7 @@ def test_pipes_and_descriptors_are_not_inspected(commands):
             output_file.require_replaceable_output(Path(name), output_file.SNAPSHOT)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("storage_id", ["a" * 16, "b" * 16, ""])
 async def test_replaced_data_is_saved_and_the_advice_brings_it_back(commands, capsys, storage_id):
     file = commands.directory / "A.age"

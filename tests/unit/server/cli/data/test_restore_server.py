@@ -138,6 +138,7 @@ async def test_file_and_secret_restore_configuration_identity_and_data(recovery,
     assert "administrator's comment" in (recovery.new / "config.yml").read_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_terminal", [False, True])
 async def test_secret_is_read_from_standard_input_or_a_hidden_prompt(recovery, monkeypatch, is_terminal):
     stdin = io.TextIOWrapper(io.BytesIO(f" {SECRET_TEXT}\r\n".encode()))
@@ -212,6 +213,7 @@ async def test_files_outside_the_fixed_list_are_never_written(recovery, monkeypa
     await recovery.assert_rejected("never writes")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [".env", "storage.secret", "tls.secret"])
 async def test_existing_files_and_links_are_never_overwritten(recovery, name):
     file = recovery.new / name
@@ -247,6 +249,7 @@ async def test_unfinished_edit_prevents_neither_backup_nor_restore(recovery):
     await recovery.assert_restored()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 async def test_configuration_with_aliases_and_the_secret_in_a_variable(recovery, encoding):
     (recovery.lost / ".env").write_text(f"{SECRET_VARIABLE}={SECRET_TEXT}\n")
@@ -285,6 +288,7 @@ async def test_data_backup_keeps_its_fields_and_needs_a_configuration(recovery):
     await recovery.assert_rejected("only data", backup_secret_file="", backup_identity_file=str(recovery.key_file))
 
 
+@pytest.mark.exhaustive
 async def test_restore_with_a_retired_secret_is_undone_with_the_current_secret(recovery, capsys):
     await recovery.restore()
     (recovery.new / "storage").mkdir()

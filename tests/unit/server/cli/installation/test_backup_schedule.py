@@ -104,6 +104,7 @@ def test_folder_that_the_service_user_cannot_reach_is_refused(config, share, cap
     assert load_config(config, {}).backup == BackupConfig()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("owner", "mode"), [("nobody", 0o700), ("root", 0o777)])
 def test_folder_is_created_on_a_share_that_squashes_root(config, share, monkeypatch, owner, mode):
     os.chown(share, pwd.getpwnam(owner).pw_uid, -1)

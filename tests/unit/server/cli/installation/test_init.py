@@ -181,6 +181,7 @@ def test_without_a_terminal_a_missing_answer_is_named(run: Run) -> None:
     assert not Path("config.yml").exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("flag", "words"),
     [
@@ -221,6 +222,7 @@ def test_ca_error_suggests_a_flag_while_no_config_exists(run: Run) -> None:
     assert "check that the CA serves an ACME directory there, or correct --ca\n" in output
 
 
+@pytest.mark.exhaustive
 def test_second_run_changes_only_the_given_settings_and_no_secret(run: Run) -> None:
     assert run(*VAULT, "--contact=me@example.com")[0] == 0
     text = Path("config.yml").read_text().replace("contact:", "contact:  # of us all\n     ")

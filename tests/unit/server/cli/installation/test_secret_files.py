@@ -99,6 +99,7 @@ def test_invitation_carries_the_secret_files(run, places, tmp_path):
         join._load_received_config(new, ())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("flag", ["--ca=none", "--private-ca"])
 def test_server_with_only_a_private_ca_needs_no_acme_ca(run, places, flag):
     assert "must be embedded" in run(init, flag, "--storage=https://vault.example", exit_code=1)

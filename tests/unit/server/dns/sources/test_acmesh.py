@@ -73,6 +73,7 @@ async def test_script_writes_and_removes_records_without_changing_installation(
     assert "not for you" not in (tmp_path / "zone.env").read_text()
 
 
+@pytest.mark.exhaustive
 async def test_error_quotes_script_output_with_secret_masked(environ: dict[str, str]) -> None:
     with pytest.raises(DnsFailed, match=r"dns_pretend failed with exit code 1: no access with '\*\*\*\*'"):
         await provider({**environ, "PRETEND_TOKEN": "a wrong one"}).put_txt(NAME, "one")

@@ -18,6 +18,7 @@ PROVIDERS = Path(SPEC.origin or "").parent / "_private" / "providers"
 MAIN = [spec for name, spec in load_lexicon_providers().items() if name == spec.name]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("spec", MAIN, ids=lambda spec: spec.name)
 def test_mapped_provider_options_and_variables_exist(spec: LexiconProviderSpec) -> None:
     text = (PROVIDERS / f"{spec.lexicon}.py").read_text()

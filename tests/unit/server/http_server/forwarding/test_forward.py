@@ -80,6 +80,7 @@ def are_responses_equal(first: httpx.Response, other: httpx.Response) -> bool:
     return first.status_code == other.status_code and headers[0] == headers[1] and first.content == other.content
 
 
+@pytest.mark.exhaustive
 async def test_writes_are_forwarded_and_reads_are_local() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         bearer = nodes.leader.api.token()
@@ -136,6 +137,7 @@ async def test_reads_need_no_leader() -> None:
         assert (await client.get("/.well-known/acme-challenge/x")).status_code == 404
 
 
+@pytest.mark.exhaustive
 async def test_response_is_identical_on_every_node() -> None:
     async with pair() as nodes, nodes.follower.client() as here, nodes.leader.client() as there:
         bearer = nodes.leader.api.token(username="zoé")
@@ -230,6 +232,7 @@ async def test_response_is_relayed_unchanged() -> None:
         assert "X-Private" not in relayed.headers
 
 
+@pytest.mark.exhaustive
 async def test_http2_request_is_forwarded() -> None:
     async with pair() as nodes, nodes.follower.client(http1=False, http2=True) as client:
         response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
@@ -252,6 +255,7 @@ async def test_many_writes_share_the_connections() -> None:
         assert statuses == [201] * 40
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("status", "text"), [(405, ""), (404, '{"title":"There is nothing at this address"}'), (404, "no such token")]
 )
@@ -373,6 +377,7 @@ async def test_node_with_mismatched_storage_rejects_writes_with_reason() -> None
         assert len(nodes.leader.api.harness.state.certificates) == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("url", [None, NOWHERE, "ftp://127.0.0.1", "http://[", "nonsense"])
 async def test_unreachable_leader_returns_503_after_timeout(url: str | None) -> None:
     async with follower(Follower(url), waits=IMPATIENT) as client:
@@ -402,6 +407,7 @@ async def test_a_write_waits_for_the_next_leader() -> None:
         assert response.status_code == 201
 
 
+@pytest.mark.exhaustive
 async def test_a_write_waits_as_long_as_the_lease_of_a_silent_leader_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Follower(NOWHERE)
     async with open_server() as silent, open_server() as leader, follower(cluster, waits=IMPATIENT) as client:
@@ -523,6 +529,7 @@ async def test_forwarding_times_out_when_leader_misses_deadline() -> None:
         assert (response.status_code, response.json()["type"]) == (504, "/problems/too-slow")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("text", ["", "soon", "0", "-1", "nan", "inf"])
 async def test_invalid_deadline_is_rejected(text: str) -> None:
     async with open_server() as server, server.client() as client:
@@ -649,6 +656,7 @@ async def test_request_is_not_forwarded_to_untrusted_leader(
     assert recorder.scopes == []
 
 
+@pytest.mark.exhaustive
 async def test_forwarding_fails_when_client_certificate_is_rejected(flags: Flags, tmp_path: Path) -> None:
     certificate, key = self_signed(tmp_path)
     stranger = ServerTlsManager(attrs.evolve(flags, tls_cert_file=str(certificate), tls_key_file=str(key)))
@@ -676,6 +684,7 @@ async def test_tls_node_never_forwards_over_plain_http(flags: Flags) -> None:
     assert recorder.scopes == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [NoQuorum("no quorum"), StorageUnavailable("sealed"), ClusterNotReady("joining")])
 async def test_write_is_held_while_an_outage_is_short(error: Any) -> None:
     cluster = Follower(write_error=error)
@@ -720,6 +729,7 @@ async def test_held_writes_are_limited_in_time_and_number(monkeypatch: pytest.Mo
         assert "Nothing was changed" in (await client.post("/api/v1/certificate", json=BODY)).json()["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["handover", "overdue heartbeat"])
 async def test_leader_that_is_about_to_step_down_leaves_new_writes_to_its_successor(reason: str) -> None:
     async with pair(IMPATIENT) as nodes, nodes.follower.client() as client:

@@ -87,6 +87,7 @@ async def test_many_held_writes_cost_as_much_as_one_and_all_resume_promptly(
     assert await count_steps_while_held(cause, 200) <= 2 * await count_steps_while_held(cause, 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("cause", "seconds"), [("election", 5), ("unreachable leader", 2), ("takeover", 5)])
 async def test_queued_writes_keep_their_deadlines(
     cause: str, seconds: float, autojump_clock: trio.testing.MockClock

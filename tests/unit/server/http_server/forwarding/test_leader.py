@@ -45,6 +45,7 @@ async def test_shared_certificate_is_fallback_for_leader_authentication(flags: F
         assert await check_forwarding(FollowerWithLeaderCertificate(leader.url), ServerTlsManager(flags)) is None
 
 
+@pytest.mark.exhaustive
 async def test_untrusted_leader_error_says_what_to_change(flags: Flags, tmp_path: Path) -> None:
     leader_tls = ServerTlsManager(flags)
     self_signed(tmp_path)
@@ -82,6 +83,7 @@ async def test_expired_certificate_still_authenticates_leader(tmp_path: Path) ->
         assert await check_forwarding(FollowerWithLeaderCertificate(leader.url, tls.certificate), tls) is None
 
 
+@pytest.mark.exhaustive
 async def test_renewed_certificate_is_published_once_served(flags: Flags, tmp_path: Path) -> None:
     tls, cluster = ServerTlsManager(flags), SingleNode("node-b")
     async with open_leader_forwarder(cluster, tls), serving(Recorder().app, tls=tls) as leader:

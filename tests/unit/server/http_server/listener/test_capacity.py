@@ -89,6 +89,7 @@ async def test_new_connection_evicts_longest_idle_connection() -> None:
         await read_head(idle[3])
 
 
+@pytest.mark.exhaustive
 async def test_full_node_asks_tokens_to_retry_and_serves_health() -> None:
     async with open_server() as server:
         owners = [server.api.token(username=name) for name in ("alice", "bob")]

@@ -36,6 +36,7 @@ def test_hypercorn_internals_are_unchanged(module):
     )
 
 
+@pytest.mark.exhaustive
 def test_only_one_module_imports_hypercorn_internals():
     package = Path(acme_manager.__file__).parent
     importers = {}

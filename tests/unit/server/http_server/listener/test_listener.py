@@ -55,6 +55,7 @@ async def open_switched() -> AsyncIterator[tuple[SwitchableTlsManager, Serving, 
         yield tls, server, client
 
 
+@pytest.mark.exhaustive
 async def test_tls_can_be_toggled_at_runtime() -> None:
     async with open_switched() as (tls, server, client):
         plain, secure = f"http://{server.address}/health", f"https://{server.address}/health"
@@ -137,6 +138,7 @@ async def test_tls_client_gets_no_http_response_on_plain_port() -> None:
         assert [line["client"] for line in refusals] == ["127.0.0.1"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("tls", [False, True])
 async def test_silent_client_does_not_delay_shutdown(tls: bool) -> None:
     async with open_switched() as (switch, _, _), open_api() as api:

@@ -31,6 +31,7 @@ def create_app() -> QuartTrio:
     return app
 
 
+@pytest.mark.exhaustive
 async def test_simultaneous_requests_are_spread_over_event_loop_iterations() -> None:
     requests_by_iteration = Counter[int]()
     app = create_app()
@@ -60,6 +61,7 @@ def without_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("without_garbage_collection")
 @pytest.mark.parametrize("ending", ["after a response", "during a request", "during the handshake"])
 async def test_closed_connection_is_freed_without_garbage_collection(ending: str, tmp_path: Path) -> None:

@@ -138,6 +138,7 @@ def test_keep_alive_outlasts_google_load_balancer() -> None:
     assert min(get_connection_timeouts(Flags(http_read_timeout=seconds)).idle for seconds in (0, 7, 300)) > 600
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sent", [b"", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\n", HEALTH + b"GET /hea"])
 async def test_incomplete_headers_time_out(sent: bytes) -> None:
     async with open_server(ConnectionTimeouts(header=SHORT_TIMEOUT_SECONDS)) as server:
@@ -177,6 +178,7 @@ async def test_idle_connections_close_after_idle_timeout(forward_clock: MockCloc
         assert await closed_by_server(stream) == b""
 
 
+@pytest.mark.exhaustive
 async def test_idle_connections_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(drain=60)) as server:
         streams = [await server.connect() for _ in range(50)]
@@ -285,6 +287,7 @@ async def test_client_disconnect_cancels_read() -> None:
             await slow.cancelled.wait()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "limits",
     [ConnectionTimeouts(write=SHORT_TIMEOUT_SECONDS), ConnectionTimeouts(write=60, drain=SHORT_TIMEOUT_SECONDS)],
@@ -512,6 +515,7 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
         await eventually(is_served)
 
 
+@pytest.mark.exhaustive
 async def test_client_ca_admits_only_its_clients(ca: trustme.CA, tmp_path: Path) -> None:
     flags = tls_flags(tmp_path, tls_client_ca_file=str(tmp_path / "ca.pem"))
     stranger, authorized = ssl.create_default_context(), ssl.create_default_context()

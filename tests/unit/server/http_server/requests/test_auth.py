@@ -19,6 +19,7 @@ async def test_token_with_paste_artifacts_is_accepted(damaged: str) -> None:
         assert (await api.client.get("/api/v1/token/self", headers=headers)).status_code == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("hashed", "sent", "status"),
     [

@@ -85,6 +85,7 @@ async def statuses(api: Api, path: str, key: str, times: int, **headers: str) ->
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", [LIST, "/ui/tokens"])
 async def test_only_wrong_api_keys_are_throttled(path: str) -> None:
     async with open_api() as api:

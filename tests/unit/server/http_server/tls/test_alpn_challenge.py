@@ -79,6 +79,7 @@ async def perform_handshake(
             return tls.getpeercert(binary_form=True), tls.selected_alpn_protocol()
 
 
+@pytest.mark.exhaustive
 async def test_challenge_certificate_is_presented_only_for_acme_protocol(tmp_path: Path) -> None:
     async with open_tls(tmp_path) as (server, server_certificate):
         for name in (NAME, "192.0.2.1", "2001:db8::1"):

@@ -70,6 +70,7 @@ async def get_alert_codes(harness: Harness) -> list[str]:
     return [alert.runbook_key for alert in await compute_viewed_alerts(harness.services)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("tls", "address", "exposed"),
     [

@@ -97,6 +97,7 @@ CLAIMS = st.sampled_from([LeaderClaim(term, name, life) for term in range(1, 5) 
 STEPS = st.lists(st.tuples(st.sampled_from(["grant", "renew", "release"]), CLAIMS, st.floats(0, 2)), max_size=40)
 
 
+@pytest.mark.exhaustive
 @given(STEPS)
 def test_a_vote_never_breaks_a_promise_that_runs(steps: list[tuple[str, LeaderClaim, float]]) -> None:
     lease_voter, now = voter(), 0.0

@@ -30,6 +30,7 @@ async def test_unreadable_offboarding_refuses_only_its_user():
             users.reject_offboarded("Eve")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("team", ["alice", "security"])
 async def test_unreadable_team_refuses_new_names_until_it_is_saved(team):
     async with open_harness() as harness:

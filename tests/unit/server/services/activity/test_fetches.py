@@ -169,6 +169,7 @@ async def test_full_record_may_have_dropped_callers(data_format, limit, monkeypa
         assert site.leader.may_have_dropped_callers(WEB, ()) == (count >= limit)
 
 
+@pytest.mark.exhaustive
 async def test_fetch_records_are_submitted_every_ten_seconds_in_bounded_batches(autojump_clock: MockClock) -> None:
     many = [CertificateId("alice", name=f"certificate-{number:05}.example.com") for number in range(2000)]
     site = Site(*many)

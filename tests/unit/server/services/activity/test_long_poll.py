@@ -92,6 +92,7 @@ async def test_wait_lasts_until_timeout_without_changes(node: Node, autojump_clo
     assert trio.current_time() == began + 60
 
 
+@pytest.mark.exhaustive
 async def test_change_wakes_only_waiters_of_its_owner(node: Node, autojump_clock: MockClock) -> None:
     alices: list[str] = []
     bobs: list[str] = []

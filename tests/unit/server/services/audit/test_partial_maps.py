@@ -50,6 +50,7 @@ async def test_leader_that_lacks_the_last_stored_number_stores_nothing_twice(aut
         assert await successor.stored() == names
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 async def test_committed_entries_are_stored_once_whatever_the_next_leader_has_received(seed, autojump_clock):
     rng = random.Random(seed)

@@ -69,6 +69,7 @@ async def test_restore_marks_the_copy_and_never_replaces_production():
     assert "test_copy" not in (await copy.get(IDENTITY)).value
 
 
+@pytest.mark.exhaustive
 def test_node_without_the_setting_never_leads_a_copy():
     async def scenario(harness):
         await harness.start(1)

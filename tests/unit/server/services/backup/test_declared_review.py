@@ -41,6 +41,7 @@ async def test_review_has_every_kind_of_decision(sample):
         assert {group.change for group in review.entries} == {change}
 
 
+@pytest.mark.exhaustive
 @for_each_sample(OnRestore.MERGE)
 async def test_restore_keeps_every_kind_of_fact(sample):
     source = create_storage("production")

@@ -116,6 +116,7 @@ async def test_restore_holds_no_certificate_that_was_revoked_before_the_backup()
         assert handler.restore_reviews.list_held_certificates() == ["alice/after"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noticed_by", ["leader", "command"])
 async def test_snapshot_with_the_open_review_of_a_backup_holds_later_revocations(noticed_by):
     storage = create_storage("production", "")
@@ -195,6 +196,7 @@ async def test_restores_name_the_unreadable_facts_that_they_erase(monkeypatch, c
     assert f"Warning: {path} can't be read" in snapshot_output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_hold_early", [False, True])
 async def test_certificate_that_is_renewed_while_a_snapshot_is_reloaded_is_held(monkeypatch, is_hold_early):
     async with open_buyer() as buyer:

@@ -101,6 +101,7 @@ def fill_disk(monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=100 << 20))
 
 
+@pytest.mark.exhaustive
 async def test_restarts_neither_repeat_nor_skip_a_backup(open_node):
     async with open_node() as node:
         [empty] = await node.run_after()
@@ -157,6 +158,7 @@ def test_retention_is_bounded_and_keeps_a_week_with_any_clock(tmp_path, seed):
         assert len({file.made.date() for file in kept if file != foreign}) >= min(7, len(days))
 
 
+@pytest.mark.exhaustive
 async def test_backups_of_a_job_are_neither_deleted_nor_taken_for_daily_backups(open_node, tmp_path, monkeypatch):
     monkeypatch.setattr(folders, "require_mounted", lambda _folder, _state_folder: None)
     share = tmp_path / "share"
@@ -247,6 +249,7 @@ async def test_hanging_mount_takes_one_thread_and_blocks_nothing(open_node, tmp_
             released.set()
 
 
+@pytest.mark.exhaustive
 async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open_node, monkeypatch):
     async with open_node() as node:
         await node.issue()
@@ -266,6 +269,7 @@ async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open
         assert list_backups(node.local.upgrade_folder) == [backup]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["api", "ui"])
 async def test_backup_job_is_independent_of_daily_backups_and_can_be_removed(open_node, tmp_path, interface):
     async with open_node() as node:

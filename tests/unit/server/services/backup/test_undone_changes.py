@@ -145,6 +145,7 @@ async def test_restore_keeps_only_the_failures_of_dns_credentials():
     assert entries == kept
 
 
+@pytest.mark.exhaustive
 async def test_running_nodes_keep_their_entries_through_a_snapshot_restore(monkeypatch):
     async with open_buyer() as buyer:
         harness = buyer.api.harness

@@ -23,6 +23,7 @@ async def renew(harness: Harness, times: int) -> None:
         await harness.certificates.renew(EXAMPLE, "a test")
 
 
+@pytest.mark.exhaustive
 async def test_history_lists_newest_ten_and_all_valid_versions_with_details() -> None:
     clock = MovableClock()
     async with open_harness(clock=clock) as harness:

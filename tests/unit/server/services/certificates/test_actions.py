@@ -486,6 +486,7 @@ async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> Non
         assert (await harness.storage.get(KEY)).version == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("revoke", [False, True])
 async def test_a_deleted_certificate_does_not_come_back_with_the_next_leader(
     revoke: bool, monkeypatch: pytest.MonkeyPatch
@@ -569,6 +570,7 @@ async def test_deletion_removes_a_leftover_order_record(
     assert await _after_a_change_of_leader(harness) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [IssuerUnavailable("away"), IssuanceFailed("it is not ours")])
 async def test_pending_revocation_from_an_update_survives_deletion(
     error: Exception, autojump_clock: trio.testing.MockClock

@@ -70,6 +70,7 @@ async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_
         assert not await harness.certificates.list_valid_versions(WWW)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("data_format", [BEFORE_UIDS, formats.NEWEST])
 async def test_deleted_certificate_is_revoked_by_its_deletion_id(data_format):
     async with open_harness() as harness:

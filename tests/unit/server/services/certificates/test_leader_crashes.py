@@ -97,6 +97,7 @@ async def taken_over(
             yield following
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_state", [True, False])
 async def test_stored_but_unpublished_certificate_is_not_ordered_again(
     monkeypatch: pytest.MonkeyPatch, has_state: bool

@@ -151,6 +151,7 @@ async def test_write_that_needs_all_certificates_fails_if_the_term_ends_first(au
             await harness.services.orders.take_over.wait_until_loaded()
 
 
+@pytest.mark.exhaustive
 async def test_bulk_changes_select_a_certificate_that_was_not_replicated(autojump_clock: object) -> None:
     async with fail_over_after(create) as harness:
         result = await harness.services.features.bulk.metadata_changes.change_labels(

@@ -202,6 +202,7 @@ async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_le
             assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}, last
 
 
+@pytest.mark.exhaustive
 async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> None:
     async with after() as harness:
         keys, go = harness.services.certificates.pasted_keys, trio.Event()

@@ -114,6 +114,7 @@ class Counting(MemoryStorage):
         return await super().get(key, version)
 
 
+@pytest.mark.exhaustive
 async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
     async with open_harness(storage := Counting(FixedClock())) as harness:
         await harness.certificates.request(ALICE, certificate_params())

@@ -29,6 +29,7 @@ def test_stored_certificate_keeps_its_two_ids_but_gets_no_third():
         check_spiffe_ids(Certificate(domain="worker", san=f"{stored.san},{FIRST}/c").identifiers, stored)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("owner", "fields", "field"),
     [

@@ -35,6 +35,7 @@ def storage():
     return FaultyStorage()
 
 
+@pytest.mark.exhaustive
 async def test_shards_grow_and_a_failover_does_not_read_them_all(storage):
     notes = declare_notes(layout=GrowingShards(max_bytes=1000), allows_batches=True)
     node = await Node(notes, storage).lead()

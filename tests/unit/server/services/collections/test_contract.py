@@ -159,6 +159,7 @@ async def test_every_declaration_has_a_sample_and_is_opened_by_the_node() -> Non
     assert declared <= {sample.declaration.title for sample in SAMPLES}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "sample",
     [sample for sample in SAMPLES if sample.declaration.holds_facts],

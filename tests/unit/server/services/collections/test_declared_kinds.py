@@ -84,6 +84,7 @@ def test_facts_are_shared_unless_their_service_restores_them_after_a_rollback() 
     }, "share the facts: a rollback removes a fact of which no node has a copy"
 
 
+@pytest.mark.exhaustive
 def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -> None:
     readers = find_modules_with("collections.open(") & find_modules_with(".table")
     unchecked = readers - find_modules_with("require_loaded()") - find_modules_with(".is_complete")

@@ -189,6 +189,7 @@ async def test_offline_copy_keeps_added_facts_and_brings_no_decision_back(storag
         assert await restart(storage, data_format) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("data_format", "key_count"), [(25, 8), (26, 50)])
 async def test_full_record_keeps_compromised_keys_and_the_move_keeps_everything(monkeypatch, data_format, key_count):
     monkeypatch.setattr(kept_entries, "_MAX_RECORD_BYTES", 400)

@@ -135,6 +135,7 @@ async def test_monitored_copy_is_one_place_in_the_list_and_in_previews():
         assert (holder.name, len(holder.versions)) == ("NAS", 2), "the served and the downloaded version both count"
 
 
+@pytest.mark.exhaustive
 async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failure():
     async with open_site() as site:
 
@@ -240,6 +241,7 @@ async def test_trying_the_token_elsewhere_does_not_hide_a_dead_script():
         assert list((await site.list_places()).values()) == ["Download outdated", "Downloaded"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reuses_key", [False, True])
 async def test_only_a_download_of_the_key_is_followed(reuses_key):
     async with open_site() as site:

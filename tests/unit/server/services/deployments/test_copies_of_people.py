@@ -14,6 +14,7 @@ from tests.unit.server.web.browser import owner
 INTERACTIVE_CLI = "acme-manager/1 (interactive)"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("key_holder", "program", "part", "is_reminded"),
     [
@@ -87,6 +88,7 @@ async def test_certificate_alone_does_not_replace_a_copy_with_a_key():
         assert await site.list_places() == {"IIS": "Download outdated"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("machine", ["agent", "acme-client"])
 @pytest.mark.parametrize("route", ["certificates/key", "certificates/download"])
 async def test_machine_can_neither_name_nor_end_a_copy(machine, route):

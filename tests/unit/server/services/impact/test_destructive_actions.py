@@ -475,6 +475,7 @@ async def test_preview_promises_recovery_only_if_the_acme_client_can_order_again
         assert ("No lasting outage" in preview) == await site.probes["caddy.example.com"]()
 
 
+@pytest.mark.exhaustive
 async def test_issuer_preview_ignores_the_case_of_allowed_issuers():
     async with open_installation(0) as site:
         token, _ = await site.create_token(issuers=("CA",))

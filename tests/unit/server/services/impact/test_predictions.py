@@ -130,6 +130,7 @@ async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(acti
         assert len(impact["dependents"]) == len(impact["hosts"]), "an agent's downloads are not another client"
 
 
+@pytest.mark.exhaustive
 async def test_a_script_that_downloads_a_certificate_depends_on_the_certificate_and_on_its_token():
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))
@@ -181,6 +182,7 @@ async def test_an_agent_is_expected_to_recover_only_if_its_request_succeeds(team
         assert (impact["outage_at"] is None) == (response.status_code == 201)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -197,6 +199,7 @@ async def test_a_request_that_would_be_partly_ignored_is_refused(body, message):
         assert (response.status_code, message in await response.get_data(as_text=True)) == (400, True)
 
 
+@pytest.mark.exhaustive
 async def test_a_token_learns_nothing_about_other_owners_or_about_tokens():
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))
@@ -242,6 +245,7 @@ async def test_harmful_update_returns_its_impact_and_raises_an_alert():
         assert "a" in (await fleet.send("PUT", "/token", ADMIN, narrowed))["impact"]["hosts"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("challenge", "records", "has_alert"),
     [
@@ -266,6 +270,7 @@ async def test_removing_a_name_that_has_left_dns_raises_no_alert(challenge, reco
         assert (title in repr(await fleet.send("GET", "/alerts", ADMIN))) is has_alert
 
 
+@pytest.mark.exhaustive
 async def test_harmful_update_is_not_acknowledged_unless_its_alert_is_stored(monkeypatch):
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))

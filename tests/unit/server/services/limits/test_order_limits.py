@@ -94,6 +94,7 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
             await at.order(replace(CERTIFICATE, name="n", domain="c.example"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "error",
     [

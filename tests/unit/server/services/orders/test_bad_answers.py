@@ -67,6 +67,7 @@ async def test_order_waits_for_a_certificate_that_starts_soon(autojump_clock):
             await harness.certificates.renew_for_administrator(SHOP)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["no chain", "no chain, other signer", "not yet valid"])
 async def test_last_resort_is_marked_and_retried_with_pauses(autojump_clock, fault):
     async with open_shop(fault) as harness:

@@ -37,6 +37,7 @@ def left(harness: Harness) -> dict[str, int]:
     return remaining
 
 
+@pytest.mark.exhaustive
 async def test_order_beyond_a_preset_limit_is_sent_to_the_ca() -> None:
     async with open_harness() as harness:
         with_limits(harness.base.context.settings, "letsencrypt")

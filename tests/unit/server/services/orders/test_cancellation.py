@@ -81,6 +81,7 @@ async def interrupt_order(action: str, moment: float, *, is_renewal: bool) -> st
     return outcome
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("slow_step", ["validate", "download"])
 async def test_resumed_order_can_be_cancelled_unless_the_ca_has_issued(slow_step, autojump_clock):
     async def delay_step(step: str) -> None:

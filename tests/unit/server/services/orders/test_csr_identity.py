@@ -55,6 +55,7 @@ HIDDEN = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("subject", "attributes", "message"), HIDDEN.values(), ids=HIDDEN)
 async def test_csr_with_hidden_name_is_refused(subject, attributes, message):
     async with open_harness() as harness:

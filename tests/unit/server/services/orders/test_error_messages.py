@@ -20,6 +20,7 @@ from tests.unit.server.services.harness import ALICE, certificate_params, open_h
 from tests.unit.server.services.orders.fallback_ca import failing, second_ca
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("failure", ["HTTP 503", "HTTP 200", "connection reset"])
 async def test_failing_download_is_reported_and_retried(autojump_clock, failure):
     is_broken = True

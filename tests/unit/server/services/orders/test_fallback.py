@@ -67,6 +67,7 @@ NOT_CURABLE: Mapping[str, AcmeManagerError] = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", CURABLE.values(), ids=CURABLE)
 async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerError) -> None:
     second = second_ca()
@@ -120,6 +121,7 @@ async def test_csr_rejection_is_returned_to_the_requester() -> None:
         assert second.placed == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("caa", "stands_in"),
     [
@@ -155,6 +157,7 @@ async def test_failed_caa_lookup_prevents_fallback(
         assert second.placed == []
 
 
+@pytest.mark.exhaustive
 async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all_fail() -> None:
     mute = second_ca(failing(IssuerUnavailable("no facts"), at="facts"))
     slow = second_ca(failing(IssuerUnavailable("slow")))

@@ -141,6 +141,7 @@ async def test_failover_does_not_make_another_ca_acceptable():
         assert (await harness.certificates.renew(SHOP, "due")).certificate.actual_issuer == "test"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("is_leaked", "fallback_fault", "issuer"),
     [(False, "", "second"), (True, "", "second"), (True, "missing name", "test")],

@@ -13,6 +13,7 @@ from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("reuse_key", [True, False, None])
 async def test_renewals_and_edits_keep_the_key_only_on_request(reuse_key):
     async with open_harness() as harness:

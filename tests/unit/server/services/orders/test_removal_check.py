@@ -21,6 +21,7 @@ from tests.unit.server.services.orders.dns_zone import PARAMS, Zone, save_creden
 NOTHING = {"removed": 0, "left": 0}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["none", "edited", "deleted"])
 async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_record(change, autojump_clock):
     zone = Zone(ignores_removals=True)
@@ -42,6 +43,7 @@ async def test_ignored_removal_is_retried_with_the_credentials_that_wrote_the_re
         assert not zone.records
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["slow", "overwriting", "fixed wait", "unreachable"])
 async def test_no_leftover_is_reported_without_evidence(case, autojump_clock):
     zone = Zone(ignores_removals=True)

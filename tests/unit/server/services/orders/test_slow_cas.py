@@ -294,6 +294,7 @@ async def test_callers_get_a_timely_response_even_if_dns_leaves_only_seconds_for
             await harness.certificates.request(ALICE, certificate_params(dns_challenge="slow"))
 
 
+@pytest.mark.exhaustive
 async def test_temporary_ca_outage_does_not_lose_an_order_in_validation(autojump_clock: MockClock) -> None:
     ca = FakeCa(quirks=CaQuirks(validating=2 * HOUR))
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
@@ -398,6 +399,7 @@ async def test_a_ca_that_has_lost_the_csr_gets_it_again_with_the_next_attempt(au
     assert counted(ca) == (1, 2)
 
 
+@pytest.mark.exhaustive
 async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]

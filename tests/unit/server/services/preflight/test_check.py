@@ -253,6 +253,7 @@ async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(preflight_se
     assert "a CA does not issue while CAA queries fail" in results[None].remedy
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("provider", "name", "ok", "words"),
     [
@@ -335,6 +336,7 @@ async def test_servers_are_probed_only_for_names_allowed_by_the_token(preflight_
         assert [result.detail.partition(" the same server)")[2] for result in results] == [answer]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("profile", "names", "ok", "words"),
     [

@@ -125,6 +125,7 @@ def _away() -> bytes:
     raise IssuerUnavailable("away", 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("defect", ["away", "expired", "of another CA", "no CRL"])
 async def test_unusable_crl_raises_no_alert(defect: str) -> None:
     async with open_renewing() as renewing:
@@ -269,6 +270,7 @@ async def test_daily_check_covers_earlier_versions_and_reads_storage_once(monkey
         assert await crls.run_once() == {"good": 1, "revoked": 0, "unknown": 0}
 
 
+@pytest.mark.exhaustive
 async def test_revocation_releases_a_renewal_that_a_preset_limit_holds_back(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(limits="letsencrypt") as operating:
         renewing = operating.renewing

@@ -100,6 +100,7 @@ async def test_expiry_is_notified_with_the_pause():
             assert "overdue" not in sent
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fields", "data_format", "message"),
     [

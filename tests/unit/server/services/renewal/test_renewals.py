@@ -60,6 +60,7 @@ async def test_stored_renewal_date_matches_the_plan_for_backdated_certificates()
         assert changed.certificate.renewal_date == stored.certificate.renewal_date
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         first = await renewing.harness.certificates.request(ALICE, certificate_params())
@@ -172,6 +173,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_old_certificate_is_served_and_stays_due_during_renewal(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -195,6 +197,7 @@ async def test_old_certificate_is_served_and_stays_due_during_renewal(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autojump_clock: trio.abc.Clock) -> None:
     def cured() -> bool:
         return not NOW + timedelta(days=1) < renewing.ca.now() < NOW + timedelta(days=72)
@@ -242,6 +245,7 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Clock) -> None:
     tries: list[float] = []
 
@@ -261,6 +265,7 @@ async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Cl
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_retry_after_beyond_certificate_expiry_is_shortened(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -277,6 +282,7 @@ async def test_retry_after_beyond_certificate_expiry_is_shortened(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_exhausted_budget_defers_renewals_and_names_the_limit(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -418,6 +424,7 @@ async def test_window_in_the_past_renews_immediately_but_not_repeatedly(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_ari_polling_backs_off_for_an_unresponsive_ca(autojump_clock: trio.abc.Clock) -> None:
     steps: list[str] = []
 
@@ -487,6 +494,7 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_returns(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -530,6 +538,7 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_the_same_order(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -563,6 +572,7 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_next_leader_keeps_failures_and_renewal_windows(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -723,6 +733,7 @@ async def test_repeated_replacement_of_unusable_versions_backs_off(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("retry_after", [None, 7 * DAY])
 async def test_ca_is_asked_again_before_a_pause_outlasts_the_certificate(
     autojump_clock: trio.abc.Clock, retry_after: float | None

@@ -91,6 +91,7 @@ async def test_future_failure_recorded_by_another_leader_is_cleared(
             assert not renewing.harness.state.get_renewal_state(certificate).failures
 
 
+@pytest.mark.exhaustive
 async def test_budget_wait_during_clock_error_does_not_last_a_year(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         renewing.budget.full = (HOUR, "300 new orders per 3h for this account")
@@ -136,6 +137,7 @@ async def test_ca_without_ari_is_rechecked_after_a_clock_error(autojump_clock: t
         assert len(check_times) >= 3
 
 
+@pytest.mark.exhaustive
 async def test_certificate_issued_during_clock_error_is_renewed_before_expiry(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         async with wrong_for_a_minute(renewing, YEAR):

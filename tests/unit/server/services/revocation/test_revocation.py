@@ -99,6 +99,7 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
             await harness.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("changes", [{"san": "shop.example.com"}, {}])
 async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(changes: dict[str, Any]) -> None:
     async with open_harness() as harness:

@@ -139,6 +139,7 @@ async def test_key_signs_for_a_lost_account_only_if_no_version_of_any_owner_need
         assert not harness.ca.revoked_with_key
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_serial", [False, True])
 async def test_compromise_of_an_earlier_version_spares_the_current_version_and_is_announced(by_serial):
     async with open_harness(ca=Boulder()) as harness:

@@ -227,6 +227,7 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
         assert issued_names(api) == [NAME]
 
 
+@pytest.mark.exhaustive
 async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
     async with member() as site:
         api, shop = site.api, site.browser

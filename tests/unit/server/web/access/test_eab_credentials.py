@@ -33,6 +33,7 @@ async def open_shop() -> AsyncIterator[tuple[Api, AcmeServer]]:
         )  # type: ignore[arg-type]
 
 
+@pytest.mark.exhaustive
 async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -> None:
     async with open_shop() as (api, acme):
         params = TokenParams(username="web", scope=(Scope.CREATE,), domains=("*.shop.example", "shop.example"))
@@ -101,6 +102,7 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
         assert "now from" in listed.text
 
 
+@pytest.mark.exhaustive
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
     async with open_acme_test_server() as acme_site:
         services, state = acme_site.harness.services, acme_site.harness.state
@@ -119,6 +121,7 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
         assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
 
 
+@pytest.mark.exhaustive
 async def test_only_latest_clients_are_listed_without_reading_storage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

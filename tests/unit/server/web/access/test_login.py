@@ -31,6 +31,7 @@ async def test_anonymous_user_is_redirected_to_login_and_back() -> None:
         assert (await browser.get("certificates?q=www")).status == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("pasted", ["{} \n", '"{}"', "\u201c{}\u201d", "Bearer {}"])
 async def test_pasted_credentials_may_have_surrounding_text(pasted: str) -> None:
     async with open_api() as api:
@@ -62,6 +63,7 @@ async def test_session_cookie_is_http_only_and_same_site() -> None:
         assert all("Secure" in cookie for cookie in page.headers.getlist("Set-Cookie") if "session=" in cookie)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("said", "secure"),
     [("https", True), ("https, http", True), ("HTTPS,https", True), ("http, https", False), ("", False)],
@@ -72,6 +74,7 @@ async def test_first_proxy_determines_whether_browser_uses_tls(said: str, secure
         assert ("Secure" in page.headers["Set-Cookie"]) is secure
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("headers", "restricted"),
     [
@@ -101,6 +104,7 @@ async def test_proxy_basic_auth_does_not_end_session(sent: str) -> None:
             assert response.status_code == (200 if route == "audit" else 404)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("secret", ["", "wrong", "d3Jvbmc6d3Jvbmc=", "ä" * 5000])
 async def test_wrong_credentials_show_error_and_create_no_session(secret: str) -> None:
     async with open_api() as api:
@@ -138,6 +142,7 @@ async def test_login_form_of_another_browser_is_refused() -> None:
         assert "log in again at https://acme.example.com/ui/" in without_cookies.said
 
 
+@pytest.mark.exhaustive
 async def test_login_in_one_tab_lets_other_login_tabs_continue() -> None:
     async with open_api() as api:
         browser = Browser(api)
@@ -223,6 +228,7 @@ async def test_public_mode_shows_pages_without_buttons() -> None:
         assert (await browser.get("token-create")).goes_to.startswith("login?next=")
 
 
+@pytest.mark.exhaustive
 async def test_form_without_csrf_token_is_refused() -> None:
     async with open_api() as api:
         browser = await administrator(api)

@@ -97,6 +97,7 @@ async def test_login_form_cannot_be_forged() -> None:
         assert response.status_code == 403
 
 
+@pytest.mark.exhaustive
 async def test_forged_headers_cause_no_redirect_or_login() -> None:
     async with open_server() as server, httpx.AsyncClient(base_url=server.url, trust_env=False, timeout=SOON) as client:
         for path in (
@@ -142,6 +143,7 @@ async def test_login_response_is_delivered_for_any_redirect_target() -> None:
                 assert client.cookies.get(SESSION)
 
 
+@pytest.mark.exhaustive
 async def test_download_file_names_are_sanitized() -> None:
     async with open_api() as api:
         reader, taken = await owner(api), 0

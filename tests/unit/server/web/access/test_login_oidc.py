@@ -69,6 +69,7 @@ async def test_login_before_teams_are_loaded_is_not_refused_permanently() -> Non
         assert (await site.come_back(await site.begin())).goes_to == "./"
 
 
+@pytest.mark.exhaustive
 async def test_member_of_several_teams_can_switch_owner() -> None:
     mail = OidcOwner("admins", "mail", (Scope.READ,))
     config = attrs.evolve(OIDC, owners=(*OIDC.owners, mail, OidcOwner("others", "secret", (Scope.READ,))))
@@ -92,6 +93,7 @@ async def test_member_of_several_teams_can_switch_owner() -> None:
         ]
 
 
+@pytest.mark.exhaustive
 async def test_missing_groups_claim_is_explained() -> None:
     async with open_sso_site(attrs.evolve(OIDC, own_username_scope=(Scope.CREATE,))) as site:
         site.provider.claims["groups"] = []
@@ -104,6 +106,7 @@ async def test_missing_groups_claim_is_explained() -> None:
         assert "no longer see 1 certificate owned by alice" in (await site.browser.get()).said
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("scope", "has_key"), [(Scope.READ, True), (Scope.REPORT, False)])
 async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_key: bool) -> None:
     async with open_sso_site(attrs.evolve(OIDC, owners=(OidcOwner("web-team", "alice", (scope,)),))) as site:
@@ -113,6 +116,7 @@ async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_
         assert (page.status, ("certificate-key?" in page.body)) == (200, has_key)
 
 
+@pytest.mark.exhaustive
 async def test_owner_gets_group_permissions_and_requested_page() -> None:
     async with open_sso_site() as site, audited(site.api):
         for one in (certificate("hers.example", "web"), certificate("other.example", "alice")):
@@ -146,6 +150,7 @@ async def test_owner_gets_group_permissions_and_requested_page() -> None:
         assert noted[3:] == [("access.denied", "oidc alice", 403)] * 2
 
 
+@pytest.mark.exhaustive
 async def test_admin_has_full_access_and_logs_out_at_the_provider() -> None:
     async with open_sso_site() as site:
         site.provider.claims["groups"] = ["root", "web-team"]
@@ -163,6 +168,7 @@ async def test_admin_has_full_access_and_logs_out_at_the_provider() -> None:
         assert (await site.browser.get("login?ended=1")).status == 200
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("groups", [120, 300])
 async def test_long_id_token_is_omitted_to_fit_proxy_header_limits(groups: int) -> None:
     async with open_sso_site() as site:
@@ -273,6 +279,7 @@ async def test_api_keys_and_tokens_work_during_provider_outage() -> None:
         assert (await site.browser.submit(page.form("login"), secret="admin")).goes_to == "tokens"
 
 
+@pytest.mark.exhaustive
 async def test_provider_outage_during_login_is_not_blamed_on_the_user() -> None:
     async with open_sso_site() as site:
         for _ in range(12):

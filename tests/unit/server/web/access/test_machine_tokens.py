@@ -150,6 +150,7 @@ async def test_member_gets_the_secret_of_a_lasting_token_only_if_the_team_is_all
             assert days_left(site.api, token) is None
 
 
+@pytest.mark.exhaustive
 async def test_member_prolongs_an_agent_token_but_is_not_offered_an_earlier_date():
     async with member() as site:
         long_lived = token_of(site.api, await submit(site.browser, "agent-token-create"))

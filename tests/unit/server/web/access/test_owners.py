@@ -86,6 +86,7 @@ async def test_an_owner_downloads_their_own_key() -> None:
         assert (await twin.get(f"certificate?{urlencode({'owner': EVE, 'name': 'own'})}")).status == 404
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_is_requested_for_exactly_the_owner_that_was_chosen() -> None:
     async with with_twins() as (_, admin):
         form = (await admin.get("certificate-request")).form("certificate-request")
@@ -101,6 +102,7 @@ async def test_a_certificate_is_requested_for_exactly_the_owner_that_was_chosen(
         assert "similar to the existing owner 'eve'" in twin.wrong()["owner"]
 
 
+@pytest.mark.exhaustive
 async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)
@@ -128,6 +130,7 @@ async def test_an_operation_selects_exactly_its_owners() -> None:
         assert preview.form("operation-start").values["owners"] == f'"{TWIN}"'
 
 
+@pytest.mark.exhaustive
 async def test_lookalikes_are_marked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)

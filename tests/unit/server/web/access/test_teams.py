@@ -37,6 +37,7 @@ async def test_team_members_are_self_sufficient_without_an_admin() -> None:
         assert {("token.create", "oidc alice"), ("token.revoke", "oidc alice")} <= noted
 
 
+@pytest.mark.exhaustive
 async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() -> None:
     async with open_sso_site(OIDC) as site:
         api, settings = site.api, site.api.services.settings
@@ -64,6 +65,7 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         )
 
 
+@pytest.mark.exhaustive
 async def test_members_cannot_access_tokens_of_other_teams() -> None:
     async with member() as site:
         other, _ = await site.api.services.access.tokens.create_token(token_params(username="blog"))
@@ -85,6 +87,7 @@ async def test_removing_group_from_team_ends_access_immediately() -> None:
         assert "not in any of the groups" in refused.text
 
 
+@pytest.mark.exhaustive
 async def test_member_of_two_teams_can_switch() -> None:
     async with member() as site:
         await site.api.services.access.teams.save_team("blog", Team(groups=(GROUP,)))

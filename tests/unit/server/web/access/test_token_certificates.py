@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -9,6 +10,7 @@ from tests.unit.server.services.harness import ALICE, certificate_params, token_
 from tests.unit.server.web.browser import administrator
 
 
+@pytest.mark.exhaustive
 async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
     async with open_api() as api:
         chosen = (await api.harness.certificates.request(ALICE, certificate_params(name="www"))).certificate

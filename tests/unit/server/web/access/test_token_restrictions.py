@@ -30,6 +30,7 @@ async def enroll(desk, host):
     return desk.api.services.access.tokens.authenticate((await joined.get_json())["token"])
 
 
+@pytest.mark.exhaustive
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
         await site.api.services.access.tokens.create_token(

@@ -37,6 +37,7 @@ def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     return token
 
 
+@pytest.mark.exhaustive
 async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -86,6 +87,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
 
 
+@pytest.mark.exhaustive
 async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -102,6 +104,7 @@ async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
             assert (await admin.get(address)).status == 404
 
 
+@pytest.mark.exhaustive
 async def test_editing_permissions_keeps_the_secret() -> None:
     async with open_api() as api:
         first, second = await administrator(api), await administrator(api)
@@ -119,6 +122,7 @@ async def test_editing_permissions_keeps_the_secret() -> None:
         assert (await second.submit(forms[1], keep_secret="on", purpose="")).status == 409, "somebody has changed it"
 
 
+@pytest.mark.exhaustive
 async def test_token_is_revoked_after_typed_confirmation() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -136,6 +140,7 @@ async def test_token_is_revoked_after_typed_confirmation() -> None:
         assert (await admin.submit(form, typed="web")).status == 404
 
 
+@pytest.mark.exhaustive
 async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -207,6 +212,7 @@ async def test_restricted_token_shows_its_restrictions() -> None:
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
     async with open_api() as api:
@@ -252,6 +258,7 @@ async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
         assert not (await (await administrator(api)).get("tokens")).has_form("token-renewal"), "it has ended"
 
 
+@pytest.mark.exhaustive
 async def test_second_concurrent_rotation_shows_conflict() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -266,6 +273,7 @@ async def test_second_concurrent_rotation_shows_conflict() -> None:
         assert [await status_of(api, bearer) for bearer in (secret, secret_of(again))] == [401, 200]
 
 
+@pytest.mark.exhaustive
 async def test_concurrently_rotated_token_is_not_revoked() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -280,6 +288,7 @@ async def test_concurrently_rotated_token_is_not_revoked() -> None:
         assert await status_of(api, secret) == 401
 
 
+@pytest.mark.exhaustive
 async def test_named_token_is_found_renamed_and_unique() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -29,6 +29,7 @@ def rows(page: Page) -> list[str]:
     return [row.text for body in found for row in body.all("tr")]
 
 
+@pytest.mark.exhaustive
 async def test_admin_sees_entries_newest_first_and_can_search() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
@@ -89,6 +90,7 @@ async def test_unreadable_entries_are_not_reported_as_missing() -> None:
             assert ("it is sealed" in shown, "No entries" in shown, "No matching" in shown) == (True, False, False)
 
 
+@pytest.mark.exhaustive
 async def test_date_quick_filters_keep_the_search() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
@@ -100,6 +102,7 @@ async def test_date_quick_filters_keep_the_search() -> None:
         assert "q=a.example" in links["Yesterday"]
 
 
+@pytest.mark.exhaustive
 async def test_date_filter_covers_whole_days() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
@@ -172,6 +175,7 @@ async def test_invalid_search_shows_error_and_keeps_input() -> None:
         assert (await admin.json("audit?cursor=nonsense")).status == 400
 
 
+@pytest.mark.exhaustive
 async def test_audit_chain_can_be_verified() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")

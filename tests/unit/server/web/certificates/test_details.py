@@ -150,6 +150,7 @@ async def test_running_order_shows_steps_and_hides_renew_button() -> None:
         assert 'http-equiv="refresh"' in page.body
 
 
+@pytest.mark.exhaustive
 async def test_pending_request_page_becomes_certificate_page() -> None:
     address = "certificate?owner=alice&issuer=test&domain=example.com"
     async with open_api() as api:
@@ -218,6 +219,7 @@ async def test_edited_request_ends_the_alert_of_the_failed_request(domain: str, 
         assert ("no such zone" not in (await alice.get()).text) == is_accepted
 
 
+@pytest.mark.exhaustive
 async def test_request_does_not_replace_the_failed_request_of_another_owner() -> None:
     async with open_api() as api:
         record_attempts(api, "bob/shop", attempt("failed", "ordered", error="no such zone"))
@@ -227,6 +229,7 @@ async def test_request_does_not_replace_the_failed_request_of_another_owner() ->
         assert "no such zone" in (await (await owner(api, username="bob")).get()).text
 
 
+@pytest.mark.exhaustive
 async def test_only_failed_requests_can_be_dismissed() -> None:
     fields = {"owner": "alice", "issuer": "test", "domain": "example.com"}
     async with open_api() as api:
@@ -245,6 +248,7 @@ async def test_only_failed_requests_can_be_dismissed() -> None:
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> None:
     async with open_api() as api:
         stored = await api.harness.certificates.request(ALICE, certificate_params())
@@ -321,6 +325,7 @@ async def test_other_certificate_of_acme_client_is_not_outdated() -> None:
         assert not any(words in text for words in ("Outdated on host", "shows another one"))
 
 
+@pytest.mark.exhaustive
 async def test_buttons_match_permissions() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)
@@ -376,6 +381,7 @@ async def test_record_written_by_another_program_is_shown() -> None:
         assert "Not planned" in page.text
 
 
+@pytest.mark.exhaustive
 async def test_deployments_are_paginated_also_with_a_url_without_tab():
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)

@@ -32,6 +32,7 @@ POSTS = PAGES | dict.fromkeys(
 )
 
 
+@pytest.mark.exhaustive
 async def test_changing_names_places_an_order_but_changing_labels_does_not() -> None:
     async with open_with_certificate(san="xn--bcher-kva.example.com", labels="env=test") as (api, first):
         alice = await owner(api)
@@ -76,6 +77,7 @@ async def test_form_input_survives_session_expiry() -> None:
         assert (await alice.submit((await form_on(alice, "certificate-update")), labels="env=prod")).status == 303
 
 
+@pytest.mark.exhaustive
 async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
     csr = csr_for("example.com")
     async with open_with_certificate(csr=csr, key_type="EC384") as (api, _):
@@ -112,6 +114,7 @@ async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
         assert (await admin.submit(form, days="30")).goes_to == f"certificate?{EXAMPLE_QUERY}&said=changing"
 
 
+@pytest.mark.exhaustive
 async def test_owner_and_admin_renew_with_one_click() -> None:
     async with open_with_certificate() as (api, first):
         for browser in (await owner(api), await administrator(api)):
@@ -125,6 +128,7 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
         assert "administrator" in api.services.certificates.actions.get_attempts(EXAMPLE)[0]["reason"]
 
 
+@pytest.mark.exhaustive
 async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> None:
     async with open_with_certificate() as (api, first):
         alice = await owner(api)

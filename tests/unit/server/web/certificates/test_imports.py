@@ -38,6 +38,7 @@ async def test_upload_edit_and_renewal_with_a_warning():
         assert (await buyer.fetch())["renewal_count"] == 1
 
 
+@pytest.mark.exhaustive
 async def test_import_shows_the_affected_hosts_and_can_be_confirmed():
     async with open_buyer() as buyer:
         await buyer.buy()

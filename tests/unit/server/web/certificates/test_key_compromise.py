@@ -106,6 +106,7 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         assert await replace(ADMIN, owner="alice") == 202
 
 
+@pytest.mark.exhaustive
 async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
     async with open_api() as api:
         await api.services.certificates.actions.request(ALICE, certificate_params())
@@ -122,6 +123,7 @@ async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
         assert [reader["id"] for reader in (await started.get_json())["readers"]] == [kept.id]
 
 
+@pytest.mark.exhaustive
 async def test_the_revoke_dialog_mentions_key_reuse_only_if_an_agent_will_request_a_certificate():
     async with open_api() as api:
         await api.services.certificates.actions.request(ALICE, certificate_params())
@@ -202,6 +204,7 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
         assert {"host.lock_out", "token.revoke"} <= succeeded
 
 
+@pytest.mark.exhaustive
 async def test_a_lock_out_revokes_a_deleted_certificate_and_names_those_that_no_host_reports():
     async with open_api() as api, audited(api):
         _, headers = await new_token(api, "create", "read", "delete")

@@ -45,6 +45,7 @@ async def test_pages_and_preflight_show_the_limit_of_the_role(lifetimes, limit):
         assert f"maximum of {limit} days" in (await admin.post("certificate-check", fields)).text
 
 
+@pytest.mark.exhaustive
 async def test_request_form_states_a_clients_lifetime_and_offers_the_maximum():
     async with open_api() as api:
         add_builtin_issuer(api)
@@ -62,6 +63,7 @@ async def test_request_form_states_a_clients_lifetime_and_offers_the_maximum():
         assert not page.id("lifetime-offer").all("button")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("settings", "requested_days", "days", "longer_days"),
     [

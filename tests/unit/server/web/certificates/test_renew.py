@@ -1,5 +1,7 @@
 """Renew now asks for a confirmation if the version check finds a flaw."""
 
+import pytest
+
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import ALICE
@@ -9,6 +11,7 @@ from tests.unit.server.web.browser import Form, owner
 PAGE = "certificate?owner=alice&name=shop"
 
 
+@pytest.mark.exhaustive
 async def test_confirmation_applies_only_to_the_impact_that_was_shown():
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, shop_params())
@@ -32,6 +35,7 @@ async def test_confirmation_applies_only_to_the_impact_that_was_shown():
         assert api.harness.state.certificates.get(SHOP.key).renewal_count == 1
 
 
+@pytest.mark.exhaustive
 async def test_refused_certificate_can_be_retried_or_accepted():
     async with open_api(ca=FaultyCa()) as api:
         await api.harness.certificates.request(ALICE, shop_params())

@@ -38,6 +38,7 @@ async def send(browser: Browser, **changed: str | tuple[str, ...]) -> Page:
     return await browser.submit(page.form(FORM), **{"domain": "example.com", "issuer": "test", **changed})
 
 
+@pytest.mark.exhaustive
 async def test_owner_requests_certificate_with_all_form_fields() -> None:
     async with open_audited() as api:
         alice = await owner(api)
@@ -160,6 +161,7 @@ async def test_names_and_issuers_outside_token_restrictions_are_field_errors() -
         assert (page.status, list(page.wrong())) == (403, ["issuer"])
 
 
+@pytest.mark.exhaustive
 async def test_duplicate_links_to_existing_certificate_and_rate_limit_shows_retry_time() -> None:
     async with open_api(common=LIMITED) as api:
         alice = await owner(api)
@@ -205,6 +207,7 @@ async def test_preflight_on_a_follower_has_no_note_about_the_leader() -> None:
         assert "In progress" not in results
 
 
+@pytest.mark.exhaustive
 async def test_request_requires_scope_ownership_and_csrf_token() -> None:
     async with open_api() as api:
         reader, alice = await owner(api, Scope.READ, Scope.UPDATE), await owner(api)
@@ -241,6 +244,7 @@ async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
         assert "'alice'" not in found
 
 
+@pytest.mark.exhaustive
 async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None:
     async with open_api() as api:
         api.harness.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
@@ -289,6 +293,7 @@ async def test_issuer_choices_show_status_in_html_and_json() -> None:
         assert document["owners"] == []
 
 
+@pytest.mark.exhaustive
 async def test_issuers_show_description_and_last_used_is_preselected() -> None:
     async with open_api() as api:
         settings, alice = api.services.settings, await owner(api)
@@ -393,6 +398,7 @@ async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_an
         assert "dismissed" in (await alice.submit(page.form("certificate-dismiss"))).goes_to
 
 
+@pytest.mark.exhaustive
 async def test_preflight_names_the_zone_without_credentials_and_links_administrators_to_the_form() -> None:
     async with open_api() as api:
         dns = memory_dns(MemoryLookup({}))

@@ -30,6 +30,7 @@ async def needs(api: Api, *owners: str) -> list[Alert]:
     return [one for one in alerts.values() if one.key.startswith("name ")]
 
 
+@pytest.mark.exhaustive
 async def test_both_owners_are_informed_of_a_shared_name() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api, audited(api):

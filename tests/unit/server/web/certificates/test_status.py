@@ -63,6 +63,7 @@ def fail_renewal(scene: Scene, cause: str = "credentials") -> None:
     scene.harness.state.publish_renewal_state(scene.certificate.key, failure)
 
 
+@pytest.mark.exhaustive
 async def test_main_button_fixes_the_cause_if_the_viewer_may(tmp_path):
     async with open_scene(tmp_path) as scene:
         await break_dns_credentials(scene)
@@ -148,6 +149,7 @@ def test_cli_formats_the_status_from_an_older_server():
     assert format_status({"status": "offline", "severity": "warning"}).value == "offline"
 
 
+@pytest.mark.exhaustive
 async def test_banner_states_the_expiry_the_cause_and_who_can_fix_it_once(tmp_path, monkeypatch):
     monkeypatch.setattr(
         reading, "list_version_warnings", lambda stored, _: list_version_warnings(stored, NOW + timedelta(days=100))

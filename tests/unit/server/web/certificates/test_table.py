@@ -50,6 +50,7 @@ async def test_moved_certificate_is_listed_with_its_new_issuer() -> None:
         assert "staging" not in (await admin.get("certificates")).root.one("tbody").text
 
 
+@pytest.mark.exhaustive
 async def test_rows_are_searched_filtered_and_sorted() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
@@ -80,6 +81,7 @@ async def test_status_tabs_link_to_their_rows_and_keep_other_filters() -> None:
         assert "All 4" in shown
 
 
+@pytest.mark.exhaustive
 async def test_columns_are_in_the_url_and_remembered() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
@@ -126,6 +128,7 @@ async def test_empty_list_shows_first_steps() -> None:
         assert "No matching certificates" in nothing.text
 
 
+@pytest.mark.exhaustive
 async def test_invalid_query_shows_table_with_error() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
@@ -249,6 +252,7 @@ async def test_search_finds_key_types_and_fingerprints_in_any_spelling():
                 assert titles(await admin.get(f"certificates?q={spelling}")) == [expected], spelling
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_certificate_status_and_deployment_status_do_not_hide_each_other():
     valid = certificate("valid.example", issuer="test", age=10, fingerprint="new")
@@ -281,6 +285,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         assert "The renewal is failing" in page.id("notice-1").text
 
 
+@pytest.mark.exhaustive
 async def test_empty_list_links_to_visible_failed_requests(monkeypatch) -> None:
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")

@@ -111,6 +111,7 @@ async def test_install_command_upgrades_an_agent_without_the_target(
     assert message in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("installed", "installs", "exit_code", "message"),
     [("1.9.0", True, 0, "--migrate --yes"), ("1.9.0", False, 1, "can't migrate"), ("", True, 1, "can't migrate")],

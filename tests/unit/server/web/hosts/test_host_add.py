@@ -207,6 +207,7 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

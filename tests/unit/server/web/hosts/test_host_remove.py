@@ -67,6 +67,7 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert {entry["detail"] for entry in ended} == {"owner: alice; purpose: host localhost"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
@@ -149,6 +150,7 @@ async def test_api_revokes_a_token_once_no_other_host_uses_it() -> None:
         assert await list_refusals(api) == {"new": False}
 
 
+@pytest.mark.exhaustive
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.harness.certificates.request(ALICE, certificate_params())

@@ -129,6 +129,7 @@ async def test_add_host_form_leads_to_the_tab_if_there_is_no_command(target_id: 
         assert not await api.services.hosts.enrollment.commands.list_open_commands()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None:
     async with open_api() as api:
@@ -171,6 +172,7 @@ def test_recipes_have_the_client_certificate_if_the_server_requires_one() -> Non
     assert "--cert /etc/acme-manager/client.crt --key " in guide(PLAIN, "script", mutual_tls=True).steps[1].text
 
 
+@pytest.mark.exhaustive
 async def test_client_certificate_gets_recipes_for_calling_and_an_install_command_without_web_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -232,6 +234,7 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
         assert "acme-manager certificate update alice/test/example.com --clear csr" in advice
 
 
+@pytest.mark.exhaustive
 async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

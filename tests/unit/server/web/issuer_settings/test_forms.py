@@ -47,6 +47,7 @@ async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes()
         assert api.services.settings.issuers["lab"] == attrs.evolve(before, description="Lab")
 
 
+@pytest.mark.exhaustive
 async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -60,6 +61,7 @@ async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> Non
         assert "lab" not in api.services.settings.issuers
 
 
+@pytest.mark.exhaustive
 async def test_credentials_that_fail_their_test_are_saved_with_that_status() -> None:
     async with open_audited() as api:
         admin = await administrator(api)
@@ -89,6 +91,7 @@ async def test_invalid_zone_is_not_reported_as_an_invalid_default_name() -> None
         assert list(page.wrong()) == ["zones"]
 
 
+@pytest.mark.exhaustive
 async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -177,6 +180,7 @@ async def test_order_history_names_a_single_sign_on_user_without_the_internal_pr
         assert "requested by anna" in (await admin.get("certificate?owner=alice&name=www&tab=history")).body
 
 
+@pytest.mark.exhaustive
 async def test_confirmation_step_is_not_audited() -> None:
     async with open_audited() as api:
         admin = await administrator(api)
@@ -190,6 +194,7 @@ async def test_confirmation_step_is_not_audited() -> None:
         assert [entry.refused for entry in found.entries] == [False, False]
 
 
+@pytest.mark.exhaustive
 async def test_errors_name_fields_as_the_form_does() -> None:
     async with open_api() as api:
         admin = await administrator(api)

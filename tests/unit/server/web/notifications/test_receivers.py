@@ -14,6 +14,7 @@ from tests.unit.server.web.browser import Form, administrator
 MAIL_URL = "mailtos://acme:PASSWORD@mail.example.com?from=acme@example.com&to=ann@example.com,ben@example.com"
 
 
+@pytest.mark.exhaustive
 async def test_test_notification_shows_result_without_receiver_url() -> None:
     async with mailbox() as box:
         receivers = (
@@ -35,6 +36,7 @@ async def test_test_notification_shows_result_without_receiver_url() -> None:
             assert "there is no connection to Vault" in page.root.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_missing_receivers_are_reported_and_configured_receivers_are_read_only() -> None:
     async with open_api() as api:
@@ -57,6 +59,7 @@ async def test_missing_receivers_are_reported_and_configured_receivers_are_read_
             assert "is defined in config.yml" in (await browser.get(address)).root.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_alerts_without_receiver_are_listed() -> None:
     teams = tuple(NotificationReceiver(name=one, to=MAIL_URL, owners=(f"{one}-*",)) for one in ("web", "mail"))
@@ -130,6 +133,7 @@ async def test_pagerduty_needs_only_the_integration_key() -> None:
         assert "night-shift" in (await admin.get("notifications")).root.text
 
 
+@pytest.mark.exhaustive
 async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_again() -> None:
     async with open_api() as api:
         browser = await administrator(api)

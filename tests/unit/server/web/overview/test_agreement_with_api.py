@@ -21,6 +21,7 @@ def publish_failed_request(site: Site, domain: str, cause: str, **fields: str) -
     site.api.harness.cluster.put(f"attempt/alice/test/{domain}", json.dumps([attempt]).encode())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("cause", ["caa", "timeout"])
 async def test_title_calls_only_the_expired_certificate_expired(monkeypatch, cause):
     async with open_site(monkeypatch) as site:

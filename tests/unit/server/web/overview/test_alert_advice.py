@@ -392,6 +392,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                 services.activity.plain_http.set_serves_plain_with_tls(False)
 
 
+@pytest.mark.exhaustive
 async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_advice_is_followed():
     def configure(name, **changes):
         issuers = {**settings.issuers, name: attrs.evolve(settings.issuers[name], **changes)}

@@ -127,6 +127,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
         assert "Week from 25 Nov" in (await alice.get()).id("expiry").text
 
 
+@pytest.mark.exhaustive
 async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> None:
     async with open_api() as api:
         known = (await api.harness.certificates.request(ALICE, certificate_params())).certificate
@@ -171,6 +172,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             assert ("Outage expected in 13 days" in page.text) == bool(alert_count)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "error",
     [
@@ -217,6 +219,7 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
         assert asked.one(class_="alert-action").one("a")["href"].startswith(f"{again}&replaces=")
 
 
+@pytest.mark.exhaustive
 async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
     async with open_api() as api:
         harness, admin, alice = api.harness, await administrator(api), await owner(api)
@@ -263,6 +266,7 @@ async def test_manually_restored_secret_raises_no_alert() -> None:
         assert not (await admin.get()).id("alerts").all("li")
 
 
+@pytest.mark.exhaustive
 async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
     async with open_api() as api, audited(api):
         state = api.harness.state
@@ -350,6 +354,7 @@ async def test_node_alerts_have_plain_descriptions() -> None:
         assert "No leader" in page.id("system").text
 
 
+@pytest.mark.exhaustive
 async def test_missing_server_certificate_is_one_named_alert() -> None:
     async def refuse(_step: str) -> None:
         raise IssuanceFailed("port 80 is closed")

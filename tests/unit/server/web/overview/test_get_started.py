@@ -71,6 +71,7 @@ async def test_dismissal_applies_to_all_administrators_and_can_be_undone() -> No
         assert await get_next_step(colleague) == ""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("steps", "data_format", "status"),
     [
@@ -89,6 +90,7 @@ async def test_refused_dismissal_changes_nothing(
         assert await get_next_step(await administrator(api)) == "Add DNS credentials"
 
 
+@pytest.mark.exhaustive
 async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_checklist() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -14,6 +14,7 @@ from tests.unit.server.web.certificates.sample_certificate import EXAMPLE, form_
 UPDATE = "certificate-update"
 
 
+@pytest.mark.exhaustive
 async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
     async with open_with_certificate(labels="env=test", san="www.example.com") as (api, _):
         alice, admin = await owner(api), await administrator(api)
@@ -50,6 +51,7 @@ async def test_renewal_or_identical_change_is_no_conflict() -> None:
         assert (await alice.submit(error_page.form(UPDATE), days="")).status == 412
 
 
+@pytest.mark.exhaustive
 async def test_removal_is_refused_if_certificate_changed_since_confirmation_page() -> None:
     async with open_with_certificate() as (api, _):
         admin = await administrator(api)

@@ -126,6 +126,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
         assert (await api.services.monitoring.compliance.build_report()).automation["renewed"] == 5
 
 
+@pytest.mark.exhaustive
 async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
     async with open_api(common=CommonConfig(cert_days_renewal="20-30")) as api, audited(api):
         await create_sample_certificates(api)
@@ -143,6 +144,7 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         assert (await (await owner(api)).get("readiness")).status == 403
 
 
+@pytest.mark.exhaustive
 async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move() -> None:
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     async with open_api() as api:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 from collections.abc import Iterator
 
+import pytest
+
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import Api, open_api
@@ -45,6 +47,7 @@ async def count_linked_certificates(browser: Browser, href: str) -> int:
     return len(found.json)
 
 
+@pytest.mark.exhaustive
 async def test_every_count_links_to_its_certificates() -> None:
     async with open_api() as api:
         publish_certificates(api, *CERTIFICATES)

@@ -101,6 +101,7 @@ async def test_bulk_operations_respect_team_limits() -> None:
         assert "may not request b.example" in moved.error_summary
 
 
+@pytest.mark.exhaustive
 async def test_token_chains_cannot_widen_team_limits() -> None:
     chance = random.Random(7)
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")

@@ -181,6 +181,7 @@ async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> No
             early.tokens.authenticate(bearer)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changes", "where", "text"),
     [

@@ -132,6 +132,7 @@ async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> 
         assert await cleaning.preview() == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("key", "others"),
     [

@@ -362,6 +362,7 @@ async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewe
         assert [certificate.renewal_count for certificate in operating.certificates] == [2]
 
 
+@pytest.mark.exhaustive
 async def test_aborted_operation_does_not_restart_after_a_storage_restore(autojump_clock: trio.abc.Clock) -> None:
     restored = MemoryStorage(FixedClock())
     async with open_operating(run=False) as operating:
@@ -432,6 +433,7 @@ async def test_certificate_being_renewed_at_the_start_is_revoked_too(autojump_cl
         assert (await operating.get_status())[0] == "done"
 
 
+@pytest.mark.exhaustive
 async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -494,6 +496,7 @@ async def test_certificate_cannot_escape_a_revocation_through_a_renewal(
         assert (await operating.get_status())[1].left == 1
 
 
+@pytest.mark.exhaustive
 async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_replacement(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -562,6 +565,7 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
         assert "new_key_wanted" not in view
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("params", [{"revoke": True, "reason": "1", "same_key": True}, {"revoke": True}, {}])
 async def test_host_key_is_reused_if_not_leaked_or_explicitly_allowed(
     autojump_clock: trio.abc.Clock, params: dict[str, Any]
@@ -576,6 +580,7 @@ async def test_host_key_is_reused_if_not_leaked_or_explicitly_allowed(
         assert (present.renewal_count, present.csr) == (1, csr)
 
 
+@pytest.mark.exhaustive
 async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -668,6 +673,7 @@ async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_r
         assert operating.revoked == [4] * 20  # including the certificates that they had replaced
 
 
+@pytest.mark.exhaustive
 async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(autojump_clock: trio.abc.Clock) -> None:
     away = False
 

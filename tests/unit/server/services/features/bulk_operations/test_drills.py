@@ -102,6 +102,7 @@ async def test_result_has_first_median_and_last_time_and_lists_the_offline_host(
         assert operations.get_operation(drill.id) == over  # to compare with
 
 
+@pytest.mark.exhaustive
 async def test_drill_can_be_stopped_and_respects_renewal_hours_by_default(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -139,6 +140,7 @@ async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc
         assert len(operating.renewing.ca.placed) - began > 10
 
 
+@pytest.mark.exhaustive
 async def test_a_drill_with_nothing_to_replace_replaces_nothing(autojump_clock: trio.abc.Clock) -> None:
     async with hosts() as operating:
         params = OperationParams(owners=("nobody",), share=5)

@@ -153,6 +153,7 @@ async def test_invalid_or_premature_move_is_refused(autojump_clock: trio.abc.Clo
             await operating.start("move", all=True, to="second")
 
 
+@pytest.mark.exhaustive
 async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock) -> None:
     lookup = MemoryLookup({"1.example CAA": ['0 issue "first.test"'], "2.example CAA": ['0 issue "second.test"']})
     lookup.failing.add("3.example")

@@ -17,6 +17,7 @@ from tests.unit.server.services.features.bulk_operations.harness import open_ope
 from tests.unit.server.services.harness import ALICE
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["revoke", "replace"])
 async def test_later_edits_change_nothing_about_the_selection(autojump_clock: trio.abc.Clock, kind: str) -> None:
     async with open_operating(run=False) as operating:
@@ -39,6 +40,7 @@ async def test_later_edits_change_nothing_about_the_selection(autojump_clock: tr
         assert untouched == {restored.serial, labelled.serial}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("obstacle", ["size", "older nodes"])
 async def test_preview_warns_if_the_selection_cannot_be_recorded(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, obstacle: str

@@ -118,6 +118,7 @@ def title(entry):
     return get_runbook_entry(entry).format_title(DOMAIN)
 
 
+@pytest.mark.exhaustive
 async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
     async with mail_server() as mail:
         mail.publish(pin(await mail.leaf()))

@@ -197,6 +197,7 @@ async def test_certificates_are_not_marked_unmanaged_before_state_is_loaded() ->
             await seen.list_visible_certificates(ALL_CERTIFICATES)
 
 
+@pytest.mark.exhaustive
 async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (_, seen, _):
         await seen.record_submission(

@@ -267,6 +267,7 @@ async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() 
         assert await get_certificate_level(monitor) == "healthy"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("days_left", "deployment_hours"), [(20, 24), (8, 20), (7.25, 24), (1, 12)])
 async def test_outdated_certificate_is_reported_a_week_before_expiry_if_possible(days_left, deployment_hours) -> None:
     async with open_monitor() as monitor:
@@ -315,6 +316,7 @@ async def test_only_the_assigned_agent_reports_and_its_silence_is_noticed() -> N
         await monitor.send("POST", path, report, headers=monitor.api.token(), status=404)
 
 
+@pytest.mark.exhaustive
 async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_owner(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -394,6 +396,7 @@ async def test_revocation_outlasts_its_issuer(monkeypatch: pytest.MonkeyPatch) -
         assert await monitor.run_checks(minutes=1) == ("outage", ["endpoint_rejected"])
 
 
+@pytest.mark.exhaustive
 async def test_served_revoked_certificate_is_an_outage_of_its_replacement() -> None:
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)
@@ -408,6 +411,7 @@ async def test_served_revoked_certificate_is_an_outage_of_its_replacement() -> N
         assert [entry["id"] for entry in certificates if entry["health"]["level"] == "outage"] == ["alice/shop"]
 
 
+@pytest.mark.exhaustive
 async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> None:
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)
@@ -420,6 +424,7 @@ async def test_earlier_version_with_a_leaked_key_gets_no_deployment_period() -> 
         assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 
+@pytest.mark.exhaustive
 async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_replacement() -> None:
     async with open_monitor() as monitor:
         buyer = Buyer(monitor.api, monitor.api.token())
@@ -435,6 +440,7 @@ async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_repla
         assert certificate["health"]["level"] == "at_risk"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("data_format", "code"),
     [(formats.LEAKED_VERSIONS, "endpoint_key_compromised"), (formats.LEAKED_VERSIONS - 1, "endpoint_outdated")],
@@ -461,6 +467,7 @@ async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_se
         assert "endpoint_rejected" not in [reason["code"] for reason in reasons]
 
 
+@pytest.mark.exhaustive
 async def test_impact_lists_the_endpoints_that_serve_an_affected_version() -> None:
     async def list_affected(action: str) -> list[str]:
         (impact,) = (await monitor.send("POST", "impact", {"action": action, "certificates": ["alice/shop"]}))[

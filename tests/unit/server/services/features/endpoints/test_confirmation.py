@@ -116,6 +116,7 @@ async def test_each_form_asks_once(page, query, fields):
         assert await list_confirmed(monitor) == {f"{SHOP}:443": [NAS]}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["ui", "cli"])
 async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, interface):
     async def resolve(host):
@@ -158,6 +159,7 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
         }
 
 
+@pytest.mark.exhaustive
 async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch):
     async def resolve(host):
         return {ip_address(FIREWALL if host == "gate.example.test" else NAS)}

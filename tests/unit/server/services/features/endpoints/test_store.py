@@ -66,6 +66,7 @@ async def test_list_of_discovered_certificates_shows_no_endpoint_id() -> None:
     assert endpoint["id"] not in page.id("discovery-list").text
 
 
+@pytest.mark.exhaustive
 async def test_endpoints_survive_their_team_and_a_cold_start_but_not_their_removal() -> None:
     async with open_monitor() as monitor:
         await monitor.api.services.access.teams.update_team("alice", lambda team: team)

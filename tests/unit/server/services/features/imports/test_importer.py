@@ -30,6 +30,7 @@ DAY = timedelta(days=1)
 HOST_REQUEST = {"name": "shop", "issuer": "imported", **NAMES}
 
 
+@pytest.mark.exhaustive
 async def test_renewal_has_a_new_key_and_keeps_the_subject_the_chain_and_the_settings():
     async with open_buyer() as buyer, audited(buyer.api):
         csr = await buyer.get_csr(**NAMES, subject=r"O=Example\, Inc, C=US")
@@ -131,6 +132,7 @@ async def test_all_cross_certificates_are_served_in_order_and_without_a_cycle():
         assert stored["ca_issuer"] == to_pem(INTERMEDIATE.certificate, cross_signed, older_root.certificate)
 
 
+@pytest.mark.exhaustive
 async def test_client_certificate_without_a_domain_can_be_renewed_deleted_and_restored():
     async with open_buyer() as buyer:
         await buyer.get_csr(domain="partner-17", subject="CN=Partner 17")
@@ -145,6 +147,7 @@ async def test_client_certificate_without_a_domain_can_be_renewed_deleted_and_re
         assert (await buyer.send("POST", "certificate/restore", name="shop"))["private_key"] == stored["private_key"]
 
 
+@pytest.mark.exhaustive
 async def test_key_of_a_pending_csr_is_only_lost_by_cancellation(monkeypatch):
     monkeypatch.setattr(pending_csrs, "MAX_PENDING_CSRS_PER_OWNER", 1)
     async with open_buyer() as buyer:
@@ -160,6 +163,7 @@ async def test_key_of_a_pending_csr_is_only_lost_by_cancellation(monkeypatch):
         await buyer.upload(sign_csr(csr), status=400)
 
 
+@pytest.mark.exhaustive
 async def test_certificate_for_a_pending_csr_can_be_imported_after_a_restore():
     async with open_buyer() as buyer:
         csr = await buyer.get_csr(**NAMES)
@@ -187,6 +191,7 @@ async def test_record_keeps_the_settings_that_the_host_has_requested():
         assert "private_key" not in stored
 
 
+@pytest.mark.exhaustive
 async def test_caller_must_be_allowed_to_hold_every_name():
     async with open_buyer() as buyer:
         api = buyer.api
@@ -203,6 +208,7 @@ async def test_caller_must_be_allowed_to_hold_every_name():
         await Buyer(api, api.token(Scope.CREATE)).upload(sign_csr(csr), status=403)
 
 
+@pytest.mark.exhaustive
 async def test_switch_needs_the_rights_for_the_new_issuer_and_a_successful_order(monkeypatch):
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
@@ -253,6 +259,7 @@ async def test_bulk_operation_names_the_certificates_that_need_a_person(kind, op
         assert instruction in preview["unable"][0]["error"]
 
 
+@pytest.mark.exhaustive
 async def test_key_replacement_waits_for_an_import_with_another_key():
     async with open_buyer() as buyer:
         leaked_csr = await buyer.get_csr(**NAMES)

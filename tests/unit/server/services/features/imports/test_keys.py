@@ -59,6 +59,7 @@ async def test_importing_the_earlier_file_undoes_a_change(change):
         assert (await buyer.fetch()).items() >= expected.items()
 
 
+@pytest.mark.exhaustive
 async def test_new_certificate_for_the_csr_of_an_expired_version_finds_its_key():
     async with open_buyer() as buyer:
         csr, _, key = await buy_and_keep_files(buyer, end=NOW + 2 * DAY)
@@ -96,6 +97,7 @@ async def test_keys_are_not_found_for_another_owner_or_name():
                 assert "alice/shop" not in await assert_key_is_missing(caller, leaf, name=name)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("limits_reading", [False, True])
 async def test_restricted_token_gets_no_key_that_was_made_for_other_names(limits_reading):
     async with open_buyer() as buyer:
@@ -130,6 +132,7 @@ async def test_recreated_name_gets_no_key_of_the_deleted_certificate_even_after_
         assert (await buyer.fetch())["private_key"] == own_key
 
 
+@pytest.mark.exhaustive
 async def test_copy_of_a_deleted_certificates_csr_and_leaf_does_not_lead_to_its_key():
     async with open_buyer() as buyer:
         csr, leaf, _ = await buy_and_keep_files(buyer)
@@ -160,6 +163,7 @@ async def test_transfer_leaves_no_key_behind_and_takes_only_the_current_key_alon
         assert (await bob.fetch())["private_key"] == key
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("reason", "message"), [("keyCompromise", "compromised"), ("superseded", "replaces the key")])
 async def test_earlier_file_does_not_undo_a_key_replacement(reason, message):
     async with open_buyer() as buyer:
@@ -169,6 +173,7 @@ async def test_earlier_file_does_not_undo_a_key_replacement(reason, message):
         assert message in (await buyer.upload(leaf, status=400, allow_in_use=True))["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_answer_to_one_pending_csr_needs_no_name():
     async with open_buyer() as buyer:
         await buyer.get_csr(name="other", **NAMES)

@@ -21,6 +21,7 @@ async def buy(harness, name, days, **options):
     await imports.importer.import_files(ALICE, [UploadedFile("chain", chain)], "", ImportOptions(name=name, **options))
 
 
+@pytest.mark.exhaustive
 async def test_each_certificate_has_its_own_reminders_with_its_note():
     async with scene(owners=("alice",)) as site:
         dispatcher = make_dispatcher(site.harness)

@@ -36,6 +36,7 @@ def test_manual_has_the_printed_commands():
     assert documented >= {EASY_RSA_COMMANDS, OPENSSL_COMMANDS}
 
 
+@pytest.mark.exhaustive
 async def test_default_openssl_root_is_accepted_but_not_a_recreated_copy(tmp_path):
     async with open_harness() as harness:
         storage = harness.base.storage
@@ -56,6 +57,7 @@ async def test_default_openssl_root_is_accepted_but_not_a_recreated_copy(tmp_pat
         assert "Python 3.13" in warning
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("extension", "refused_purposes"),
     [

@@ -184,6 +184,7 @@ def test_computed_keys_are_unchanged():
     assert groups == {"", "certificates\0missing DNS credentials", "certificates\0DNS provider\0…"}
 
 
+@pytest.mark.exhaustive
 def test_problem_without_its_own_text_has_a_runbook_entry():
     codes = set()
     for node, constants in iter_rule_nodes():

@@ -42,6 +42,7 @@ async def domains(shelf: CatalogueSetup, owner: str | None = None, **query: Any)
     return [entry.certificate.domain.removesuffix(".example") for entry in page.rows]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "expected"),
     [

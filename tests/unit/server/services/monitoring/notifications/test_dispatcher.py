@@ -255,6 +255,7 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
         assert got == ["all", "joe"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("leads", [True, False])
 async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeeds(leads: bool) -> None:
     async with scene() as now:

@@ -67,6 +67,7 @@ async def open_leader(**settings) -> AsyncIterator[Leader]:
         yield leader
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_copy", [True, False])
 async def test_leader_calls_once_a_minute_unless_it_is_a_test_copy(is_copy, monitor, autojump_clock):
     async with open_api(common=attrs.evolve(COMMON, test_copy=is_copy)) as api:

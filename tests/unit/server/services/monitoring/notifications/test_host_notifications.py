@@ -156,6 +156,7 @@ async def test_missing_chain_is_one_critical_alert(monkeypatch):
         assert await report(site, shop, undone=(CHAIN_STEP,)) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "key", "part", "undone"),
     [
@@ -175,6 +176,7 @@ async def test_outage_that_format_28_has_recorded_is_not_repeated(name, key, par
             assert await report(site, shop, undone=undone) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_earlier_alert", [False, True])
 async def test_agents_get_five_minutes_to_replace_a_revoked_certificate(has_earlier_alert, monkeypatch):
     async with open_site(monkeypatch) as site:

@@ -27,6 +27,7 @@ async def load_from_storage(harness, declaration):
     await harness.base.collections.open(declaration).synchronizer.sync_all(None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", FollowUpKind)
 async def test_follow_up_is_notified_and_lasts_until_an_administrator_dismisses_it(monkeypatch, kind):
     async with open_site(monkeypatch) as site:
@@ -116,6 +117,7 @@ async def test_token_with_the_reserved_owner_is_notified(monkeypatch):
         assert [message.about[0].rpartition(" ")[0] for _, message in site.sent] == ["reserved owner"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fix", [{}, {"to": "mailto://y.example"}, {"name": "other"}])
 async def test_rejected_recipient_is_an_alert_until_the_receiver_is_fixed(monkeypatch, fix):
     failed = {

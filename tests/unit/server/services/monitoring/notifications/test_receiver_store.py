@@ -228,6 +228,7 @@ async def test_pause_needs_format_31_and_reaches_followers() -> None:
     assert nodes.follower.list_receivers()[0].paused
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_unreadable_receiver", [False, True])
 async def test_paused_receiver_gets_nothing_and_then_only_active_alerts(
     has_unreadable_receiver: bool, monkeypatch: pytest.MonkeyPatch

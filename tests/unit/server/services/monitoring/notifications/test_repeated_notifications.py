@@ -99,6 +99,7 @@ async def test_random_sequence_matches_the_model(seed, problems, monkeypatch):
     assert len({message.id for message in sent}) == len(sent)
 
 
+@pytest.mark.exhaustive
 async def test_warning_is_repeated_five_times_before_its_outage(problems, monkeypatch):
     async with open_site(monkeypatch) as site:
         problems.append(predict_outage("token", 40))
@@ -106,6 +107,7 @@ async def test_warning_is_repeated_five_times_before_its_outage(problems, monkey
     assert days_left == [40, 30, 14, 7, 3, 1, 0]
 
 
+@pytest.mark.exhaustive
 async def test_hosts_with_one_cause_share_their_reminders(problems, monkeypatch):
     async with open_site(monkeypatch) as site:
         problems += [predict_outage(f"web{day}", day, notified_as=f"web{day}") for day in range(20, 35)]
@@ -141,6 +143,7 @@ async def test_next_leader_repeats_an_unconfirmed_reminder_with_the_same_id(prob
         assert [reminder] == lost
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(3))
 async def test_repeated_notifications_leave_no_incident_open(seed, problems, monkeypatch):
     monkeypatch.setattr(Notifier, "is_incident_receiver", lambda *_: True)

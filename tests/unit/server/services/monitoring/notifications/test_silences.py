@@ -140,6 +140,7 @@ async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails
         assert "the alert got worse" in entries
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("level", [FAILING, CRITICAL])
 async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
@@ -165,6 +166,7 @@ async def test_owner_learns_only_the_expiry_of_an_administrators_silence(monkeyp
         await site.call("DELETE", f"silences/{silence['id']}", "alice", 404)
 
 
+@pytest.mark.exhaustive
 async def test_silence_needs_valid_input_upgraded_nodes_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
         for domain in ("a.shop.test", "a.blog.test"):

@@ -44,6 +44,7 @@ async def crl_alerts(api, owner=None):
     return [alert for alert in notified.alerts.values() if " CRL " in alert.key]
 
 
+@pytest.mark.exhaustive
 async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days_before_expiry(api, clock):
     report(api, crl())
     assert "until" not in await forecast(api)
@@ -122,6 +123,7 @@ async def test_report_stored_by_an_earlier_release_has_no_crls():
     assert (host.report.crls, host.crl_senders) == ((), {})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "time", ["", "soon", "2027-01-01T00:00:00", "0001-01-01T00:00:00Z", "9999-12-31T23:00:00-05:00"]
 )

@@ -359,6 +359,7 @@ async def test_all_interfaces_agree_after_random_faults_and_repairs(seed: int) -
         await check_cli(fleet)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lifetime", [90 * DAY, 6 * DAY, timedelta(hours=4)])
 async def test_normal_renewal_and_reboot_stay_quiet(lifetime: timedelta) -> None:
     async with open_fleet() as fleet:
@@ -493,6 +494,7 @@ async def test_queries_evaluate_nothing_again_and_a_ca_outage_evaluates_no_condi
         assert calls == {"evaluate_health": len(fleet.sites)}
 
 
+@pytest.mark.exhaustive
 async def test_scrape_and_single_pages_do_not_wait_for_a_rebuild_of_all_rows(monkeypatch) -> None:
     monkeypatch.setattr(catalogue, "_MAX_AWAITED_ROWS", 2)
     async with open_fleet() as fleet:

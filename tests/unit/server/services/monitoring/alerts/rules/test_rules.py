@@ -221,6 +221,7 @@ async def test_blockage_explains_only_its_symptoms_and_only_for_the_renewals_tha
         assert "Alerts about tests may be missing" in str(await site.call("GET", "alerts"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("code", ["node", ""])
 async def test_faulty_text_stops_neither_the_list_nor_notifications(code, monkeypatch):
     found = add_rule(monkeypatch)
@@ -281,6 +282,7 @@ async def test_text_that_tries_to_control_notifications_is_refused(monkeypatch):
         assert "internal error (ValueError)" in str(await site.call("GET", "alerts"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_before_upgrade", [False, True])
 async def test_new_problem_of_a_group_ends_its_silence_unless_silenced_one_by_one(is_before_upgrade, monkeypatch):
     found = add_rule(monkeypatch)

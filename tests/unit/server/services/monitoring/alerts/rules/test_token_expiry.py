@@ -120,6 +120,7 @@ async def open_site() -> AsyncIterator[Site]:
         yield Site(server, server.harness, clock)
 
 
+@pytest.mark.exhaustive
 async def test_acme_client_is_announced_kept_and_readmitted_years_later():
     async with open_site() as site:
         token = await site.server.token(duration="40d")
@@ -160,6 +161,7 @@ async def test_acme_client_that_registers_with_another_token_ends_the_alert(is_s
             assert (await site.find_alert(token) is None) == is_same_client
 
 
+@pytest.mark.exhaustive
 async def test_trust_only_host_is_refused_without_an_outage_and_continues_after_an_extension():
     async with open_site() as site:
         token, bearer = await site.create_token()
@@ -288,6 +290,7 @@ async def test_agent_that_renews_in_time_raises_no_alert_and_is_not_refused_when
         assert await site.report(bearer) == 204
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("day_of_move", [85, 95])
 async def test_token_is_released_when_its_last_host_has_moved(day_of_move):
     async with open_site() as site:
@@ -305,6 +308,7 @@ async def test_token_is_released_when_its_last_host_has_moved(day_of_move):
         assert site.harness.state.tokens.get(token.id) is None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("other_domain", [SHOP, "mail.example.com"], ids=["two machines", "two agents"])
 async def test_second_token_under_one_host_name_hides_no_expiry(other_domain):
     async with open_site() as site:
@@ -409,6 +413,7 @@ async def test_superseded_secret_refuses_an_absent_host_without_waiting_for_the_
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 async def test_agents_with_unknown_tokens_share_one_warning_with_ten_addresses():
     async with open_site() as site:
         token, bearer = await site.create_token()
