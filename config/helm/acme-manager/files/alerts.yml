@@ -245,7 +245,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
-          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If storage has lost all its data, restore a backup. If the node's embedded storage belongs to another cluster, stop the node, and reset its storage: `acme-manager-server storage reset`. Then start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. To switch the whole cluster to this node's storage instead, see \"Backup and restore\" in the manual: data that is missing from that storage is lost."
+          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If storage has lost all its data, restore a backup. If the node's embedded storage belongs to another cluster, stop the node, and reset its storage: `acme-manager-server storage reset`. Then start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. Switching the whole cluster to this node's storage instead loses the data that is missing from that storage. Before you switch, list that data: `acme-manager cluster accept-storage --dry-run`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
@@ -499,7 +499,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} must be restarted to apply its config.yml"
-          description: "The node's log lists the changed settings that are only read at startup. Restart the node: `systemctl restart acme-manager`. If the storage location has changed, stop all nodes before you start any of them (see \"Backup and restore\" in the manual)."
+          description: "The node's log lists the changed settings that are only read at startup. Restart the node: `systemctl restart acme-manager`. If the storage location has changed, stop all nodes before you start any of them."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-must-be-restarted-to-apply-the-new-configyml'
 
       # Only nodes of the same release are compared: the first one included each node's secret_id in the hash.

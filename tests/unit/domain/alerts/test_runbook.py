@@ -27,6 +27,7 @@ from scripts.support import website
 pytestmark = pytest.mark.exhaustive
 
 ROOT = Path(__file__).parents[4]
+QUOTED_MANUAL_TITLE = re.compile(r"""["']([^"'\n]+)["'] in the manual""")
 FILES_THAT_CAUSE_ALERTS = (
     "unit/server/services/orders/test_fallback.py",
     "unit/server/web/overview/test_alert_advice.py",
@@ -128,6 +129,21 @@ def test_keys_are_unique_and_texts_are_sentences():
         assert "…" not in (entry.heading or entry.title), key
         for text in (entry.advice, entry.clears, entry.user_advice):
             assert text.endswith(".") or not text, key
+
+
+def test_advice_links_to_the_manual_instead_of_quoting_titles():
+    for key, entry in load_runbook_entries().items():
+        assert not QUOTED_MANUAL_TITLE.search(entry.combined_advice), f"{key}: use `see`"
+        assert entry.see or not re.search(r"\bthe manual\b", entry.combined_advice), f"{key}: add `see`"
+
+
+def test_titles_that_messages_quote_are_headings_of_the_manual():
+    manual = "".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+    code = "".join(file.read_text() for file in (ROOT / "acme_manager").rglob("*.py"))
+    code_with_joined_strings = re.sub(r'"\n\s*f?"', "", code)
+    titles = set(QUOTED_MANUAL_TITLE.findall(code_with_joined_strings))
+    assert titles
+    assert titles <= set(re.findall(r"(?m)^#+ (.+)", manual))
 
 
 def test_entry_is_found_with_any_name_in_its_key():
