@@ -31,12 +31,13 @@ from acme_manager.server.services.access.invitations import (
     LEAKED_INSTALL_COMMAND_ADVICE,
 )
 from acme_manager.server.services.certificates.choices import RequestFormChoices
-from acme_manager.server.services.features.migrations.record import Migration, Selection
-from acme_manager.server.services.features.migrations.store import (
+from acme_manager.server.services.features.migrations.record import (
     CONFIRMATION_LIFETIME,
     PROPOSAL_LIFETIME,
-    UNKNOWN_MIGRATION_MESSAGE,
+    Migration,
+    Selection,
 )
+from acme_manager.server.services.features.migrations.store import UNKNOWN_MIGRATION_MESSAGE
 from acme_manager.server.services.features.migrations.validation import normalize_proposal, parse_given_names
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 
@@ -160,6 +161,7 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
             _require_same_proposal(stored, secret, proposal)
             request.skip_audit_as_unchanged()
             return stored
+        services.features.migrations.rights.require_unrevoked_host(stored)
         migration = replace(
             stored,
             host=host.name,
@@ -294,6 +296,7 @@ async def confirm_migration(
         if stored.state is not MigrationState.PROPOSED:
             decision = "declined" if stored.is_declined else "confirmed"
             raise Conflict(f"the proposal is already {decision}: for other certificates, create a new install command")
+        services.features.migrations.rights.require_unrevoked_host(stored)
         migration = services.features.migrations.planner.select(stored, keys, dropped_names)
         name_lists = [selection.names for selection in migration.selections]
         current_request().audit_detail = _describe_for_audit(migration, name_lists)

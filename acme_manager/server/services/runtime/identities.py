@@ -62,6 +62,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return True if what happened under the name at this time is part of this object's history."""
         return self.inherits or (self.created_at is not None and at >= self.created_at)
 
+    def was_created_by(self, at: datetime) -> bool:
+        """Return True unless this object is a successor that was created after a time, even if the object inherits."""
+        return self.inherits if self.created_at is None else at >= self.created_at
+
 
 IDENTITIES = Declaration[Identity](
     kind=keys.OBJECT_IDENTITY,

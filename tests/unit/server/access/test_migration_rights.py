@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_C
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
+from tests.unit.server.services.harness import MovableClock
 
 PROTECTED = PROTECTED_CERTIFICATE["domain"]
 
@@ -24,7 +26,7 @@ async def save_team(site, **limits):
 async def open_confirmed_migration():
     """Bob creates the command, and Ann confirms in the web UI."""
     site = Site(random.Random(0))
-    async with open_acme_test_server(storage=site.storage) as acme_site:
+    async with open_acme_test_server(storage=site.storage, clock=MovableClock()) as acme_site:
         await site.connect(acme_site)
         site.api.services.dns_solvers.lookup = make_lookup(PROTECTED)
         async with audited(site.api):
@@ -108,6 +110,29 @@ async def test_confirmation_ends_with_the_rights_of_the_person(method, path, bod
         shown = await host.review()
         assert (shown["state"], shown["created_by"]) == ("ended" if status == 403 else "declined", "oidc bob")
         assert {certificate["status"] for certificate in shown["certificates"]} == {"Stopped"}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("query", ["", "?inherit=true"])
+async def test_new_team_inherits_no_migration_of_a_deleted_team(query):
+    async with open_confirmed_migration() as (site, confirmed_by_member):
+        confirmed, proposed = [await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER) for _ in range(2)]
+        await confirmed.submit(propose(BLOG))
+        await confirmed.decide("confirm", keys=[BLOG])
+        await confirmed.order(BLOG)
+        await proposed.submit(propose(SHOP))
+        await site.administer("DELETE", f"/team/{TEAM}?revoke_tokens=true")
+        site.api.services.clock.at += timedelta(seconds=1)
+        await site.administer("PUT", f"/team/{TEAM}{query}", {"groups": [GROUP], "issuers": [ISSUER]})
+        await proposed.decide("confirm", 403, keys=[SHOP])
+        await confirmed.send("token", 403)
+        await confirmed_by_member.send("orders", 403, keys=[SHOP])
+        assert {migration["state"] for migration in await site.administer("GET", "/migrations")} == {"ended"}
+
+        new_host = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
+        await new_host.submit(propose(SHOP))
+        await new_host.decide("confirm", keys=[SHOP])
+        assert (await new_host.order(SHOP))[SHOP]["order"] == "issued"
 
 
 @pytest.mark.exhaustive

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import msgspec
 from msgspec.structs import replace
@@ -22,7 +22,11 @@ from acme_manager.domain.hosts.migration import (
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, build_new_host_subject
+from acme_manager.server.services.access.invitations import INVITATION_LIFETIME
 
+# `Migration.last_step_at` subtracts these lifetimes from stored times, so changing them changes the storage format.
+PROPOSAL_LIFETIME = timedelta(days=1)
+CONFIRMATION_LIFETIME = timedelta(days=30)
 _LABEL_ID_CHARACTERS = 12
 
 
@@ -96,6 +100,13 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def confirmer(self) -> InstallCommandCreator | None:
         """The person who has confirmed the selections."""
         return InstallCommandCreator.from_record_fields(self.confirmer_fields) if self.confirmer_fields else None
+
+    @property
+    def last_step_at(self) -> datetime:
+        """The time of the confirmation, or else of the proposal, or else of the install command."""
+        if self.confirmer_fields:
+            return self.expires_at - CONFIRMATION_LIFETIME
+        return self.expires_at - (PROPOSAL_LIFETIME if self.host else INVITATION_LIFETIME)
 
     @property
     def state(self) -> MigrationState:

@@ -9,9 +9,11 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sharing import is_shareable
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, InstallCommands
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.runtime.identities import Identities
 from acme_manager.server.services.state.state import ClusterState
 
 
@@ -29,17 +31,24 @@ class MigrationRights:
     """Decides what the host of a migration may still get."""
 
     state: ClusterState
+    identities: Identities
     commands: InstallCommands
     authorization: CertificateAuthorizer
 
     def require_unrevoked_host(self, migration: Migration) -> None:
         """Raise AccessDenied if the host's token was revoked, or its team was deleted."""
         is_revoked = bool(migration.token_id) and self.state.tokens.get(migration.token_id) is None
-        if is_revoked or (migration.has_team and self.state.teams.get(migration.owner) is None):
+        if is_revoked or self._has_lost_team(migration):
             raise AccessDenied(
                 "the migration has ended, because the host's token was revoked or its team was deleted: create a new "
                 "install command"
             )
+
+    def _has_lost_team(self, migration: Migration) -> bool:
+        """Return True if the migration's team was deleted. Like an install command, no migration is inherited."""
+        if self.state.teams.get(migration.owner) is None:
+            return migration.has_team
+        return not self.identities.get(ObjectKind.TEAM, migration.owner).was_created_by(migration.last_step_at)
 
     def get_caller(self, migration: Migration) -> Token:
         """Return the confirming person's current rights. Raises AccessDenied, Conflict."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from datetime import timedelta
 
 import msgspec
 import trio
@@ -27,11 +26,9 @@ from acme_manager.server.services.access.invitations import (
 )
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
-from acme_manager.server.services.features.migrations.record import Migration
+from acme_manager.server.services.features.migrations.record import CONFIRMATION_LIFETIME, Migration
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-PROPOSAL_LIFETIME = timedelta(days=1)
-CONFIRMATION_LIFETIME = timedelta(days=30)
 UNKNOWN_MIGRATION_MESSAGE = "this migration does not exist, or has expired: create a new install command"
 _SECRET_HASH_FIELD = "secret_hash"  # noqa: S105 the name of an invitation's field
 

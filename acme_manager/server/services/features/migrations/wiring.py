@@ -40,7 +40,9 @@ def build_migration_services(
     authorization = core.certificates.authorization
     store = MigrationStore(deps, access.invitations)
     planner = MigrationPlanner(deps=deps, authorization=authorization)
-    rights = MigrationRights(state=deps.state, commands=access.install_commands, authorization=authorization)
+    rights = MigrationRights(
+        state=deps.state, identities=access.identities, commands=access.install_commands, authorization=authorization
+    )
     orders = MigrationOrders(
         store=store,
         rights=rights,
