@@ -73,6 +73,8 @@ MAX_AUTOMATIC_ENDPOINTS_PER_NAME = 10
 
 # Records that an owner leaves in storage.
 MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR = 1000  # for each team; members create every command manually in the web UI
+MAX_MEMBER_PROPOSALS = 1000  # for each team: the stored host migrations from its members' install commands
+MAX_MEMBER_PROPOSAL_BYTES = 16 * 1024 * KIB  # of those proposals together
 MAX_DELETED_CERTIFICATES_PER_TEAM = 10_000  # of a team with a certificate quota, or the following multiple if larger
 MAX_DELETED_CERTIFICATES_QUOTA_FACTOR = 100
 

@@ -265,11 +265,12 @@ async def list_open_migrations(viewer: Viewer) -> list[Migration]:
     if not viewer.is_admin_or_auditor:
         viewer.require_token_manager(viewer.owner)
     migrations = current_services().features.migrations
+    summaries = await migrations.store.list_summaries()
+    candidates = [summary for summary in summaries if viewer.can_see_owner(summary.owner) and not summary.is_closed]
     open_migrations = [
         migration
-        for migration in await migrations.store.list_proposed()
-        if viewer.can_see_owner(migration.owner)
-        and migrations.rights.determine_state(migration) in {MigrationState.PROPOSED, MigrationState.CONFIRMED}
+        for migration in await migrations.store.read_listed(candidates)
+        if migrations.rights.determine_state(migration) in {MigrationState.PROPOSED, MigrationState.CONFIRMED}
     ]
     return sorted(open_migrations, key=lambda migration: (bool(migration.selections), migration.sort_key))
 

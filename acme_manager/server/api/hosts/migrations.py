@@ -28,7 +28,7 @@ from acme_manager.server.http_server.requests.auth import describe_admin_route, 
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
+from acme_manager.server.http_server.responses.paging import PageQuery, Pager
 from acme_manager.server.services.features.migrations.record import Migration
 
 routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
@@ -89,11 +89,10 @@ async def create_host_migration() -> Response:
 async def list_host_migrations() -> Response:
     """List the migrations that have a proposal. GET `/api/v1/enrollments` lists the unused install commands."""
     await current_services().access.freshness.catch_up_with_storage()
-    return await paginate_as_json(
-        current_services().features.migrations.store.list_proposed,
-        attrgetter("sort_key"),
-        _summarize_migration,
-    )
+    store = current_services().features.migrations.store
+    pager = Pager()
+    page = await pager.select(store.list_summaries, attrgetter("sort_key"))
+    return pager.build_response(page, map(_summarize_migration, await store.read_listed(page.rows)))
 
 
 def _summarize_migration(migration: Migration) -> MigrationSummaryResponse:

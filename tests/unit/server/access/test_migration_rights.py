@@ -6,20 +6,30 @@ import random
 import re
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 
+from acme_manager.common.storage import keys
+from acme_manager.server.services.features.migrations import store
 from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_CERTIFICATE, TEAM, Site
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
 from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.web.browser import administrator
 
 PROTECTED = PROTECTED_CERTIFICATE["domain"]
 
 
 async def save_team(site, **limits):
     await site.administer("PUT", f"/team/{TEAM}", {"groups": [GROUP], "issuers": [ISSUER], **limits})
+
+
+async def create_command_as_member(site) -> MigratingHost:
+    bob = site.browsers["bob"]
+    page = await bob.submit((await bob.get("host-migrate")).form("host-migrate"))
+    return MigratingHost(site.api.client, re.search(r"/install/([\w-]+)", page.text)[1])
 
 
 @asynccontextmanager
@@ -32,9 +42,8 @@ async def open_confirmed_migration():
         async with audited(site.api):
             await site.prepare()
             await save_team(site)
-            bob, ann = site.browsers["bob"], site.browsers["ann"]
-            page = await bob.submit((await bob.get("host-migrate")).form("host-migrate"))
-            host = MigratingHost(site.api.client, re.search(r"/install/([\w-]+)", page.text)[1])
+            ann = site.browsers["ann"]
+            host = await create_command_as_member(site)
             await host.submit(
                 propose(SHOP, DEAD, stops=["<b>hook</b> https://a.test/"]), propose(BLOG), propose(PROTECTED)
             )
@@ -147,3 +156,63 @@ async def test_member_finds_the_open_migrations_of_only_the_team():
         assert 'href="install-commands"' in (await site.browsers["ann"].get("hosts")).body
         page = await site.browsers["ann"].get("install-commands")
         assert re.findall(r"host-migration\?id=([\w-]+)", page.body) == [waiting.id, confirmed.id]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("limit", "value"), [("MAX_MEMBER_PROPOSALS", 2), ("MAX_MEMBER_PROPOSAL_BYTES", 3000)])
+async def test_members_can_store_only_a_limited_amount_of_proposals(monkeypatch, limit, value):
+    monkeypatch.setattr(store, limit, value)
+    proposed = propose(BLOG, stops=["x" * 1000])
+    async with open_confirmed_migration() as (site, _):
+        accepted, refused = [await create_command_as_member(site) for _ in range(2)]
+        await accepted.submit(proposed)
+        await accepted.decide("decline")
+        assert "ask an administrator" in str(
+            await refused.submit(proposed, propose(SHOP, stops=["x" * 1000]), expect=409)
+        )
+        assert (await refused.review())["state"] == "waiting_for_host"
+        by_administrator = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
+        await by_administrator.submit(proposed)
+
+        clock = site.api.services.clock
+        clock.at += timedelta(hours=23, minutes=30)
+        await site.log_in("bob")
+        later = await create_command_as_member(site)
+        clock.at += timedelta(minutes=31)
+        await later.submit(proposed)
+
+
+@pytest.mark.exhaustive
+async def test_lists_read_only_the_proposals_that_they_show(monkeypatch):
+    async with open_confirmed_migration() as (site, own):
+        foreign = [await MigratingHost.create(site.api.client, issuer=ISSUER) for _ in range(3)]
+        for host in foreign:
+            host.name = f"zone-{host.id}"
+            await host.submit(propose(BLOG))
+        await foreign[0].decide("decline")
+        assert len(await site.administer("GET", "/migrations")) == 4
+        get = AsyncMock(wraps=site.storage.get)
+        monkeypatch.setattr(type(site.storage), "get", get)
+        folder = keys.HOST_MIGRATION.build_path("certificates")
+
+        async def list_read_ids(request):
+            get.reset_mock()
+            await request
+            return {call.args[0].rpartition("/")[2] for call in get.call_args_list if call.args[0].startswith(folder)}
+
+        assert await list_read_ids(site.browsers["ann"].get("install-commands")) == {own.id}
+        assert await list_read_ids(site.administer("GET", "/migrations?limit=1")) == {own.id}
+        admin = await administrator(site.api)
+        assert await list_read_ids(admin.get("install-commands")) == {own.id, foreign[1].id, foreign[2].id}
+
+
+@pytest.mark.exhaustive
+async def test_listed_proposal_stays_listed_after_its_confirmation_until_it_expires():
+    async with open_confirmed_migration() as (site, _):
+        host = await MigratingHost.create(site.api.client, issuer=ISSUER)
+        await host.submit(propose(BLOG))
+        assert len(await site.administer("GET", "/migrations")) == 2
+        await host.decide("confirm", keys=[BLOG])
+        for days, count in ((2, 2), (28, 0)):
+            site.api.services.clock.at += timedelta(days=days)
+            assert len(await site.administer("GET", "/migrations")) == count

@@ -146,7 +146,7 @@ class MigrationGrants:
             return set()
         return failed_keys.intersection(
             selection.certificate_key
-            for other in await self.store.list_proposed()
+            for other in await self.store.list_of_owner(migration.owner)
             if other.id != migration.id and other.token_id == migration.token_id
             for selection in other.selections
             if selection.reused_uid and selection.order is OrderState.ISSUED

@@ -109,6 +109,11 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.expires_at - (PROPOSAL_LIFETIME if self.host else INVITATION_LIFETIME)
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the host has migrated or undone every selected certificate, and can order nothing more."""
+        return bool(self.selections) and all(selection.is_used_up for selection in self.selections)
+
+    @property
     def state(self) -> MigrationState:
         """The progress."""
         if self.is_declined:

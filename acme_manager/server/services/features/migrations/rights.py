@@ -61,8 +61,7 @@ class MigrationRights:
 
     def explain_early_end(self, migration: Migration) -> str:
         """Return why the host can't do the remaining work of a migration that nobody has declined, if so."""
-        is_complete = bool(migration.selections) and all(selection.is_used_up for selection in migration.selections)
-        if migration.is_declined or is_complete:
+        if migration.is_declined or migration.is_complete:
             return ""
         try:
             if migration.confirmer:

@@ -6,7 +6,7 @@ uses up the invitation, and the leader then keeps the migration in a collection.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
 import msgspec
@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, NotFound
 from acme_manager.common.storage import keys
-from acme_manager.common.util.concurrency import KeyedLocks
+from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.limits.sizes import MAX_MEMBER_PROPOSAL_BYTES, MAX_MEMBER_PROPOSALS
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.server.services.access.invitations import (
     INVITATION_ID_PATTERN,
@@ -26,6 +27,11 @@ from acme_manager.server.services.access.invitations import (
 )
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
+from acme_manager.server.services.features.migrations.index import (
+    MAX_CONCURRENT_READS,
+    MigrationIndex,
+    MigrationSummary,
+)
 from acme_manager.server.services.features.migrations.record import CONFIRMATION_LIFETIME, Migration
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -55,7 +61,9 @@ class MigrationStore:
         self._tokens = deps.state.tokens
         self._invitations = invitations
         self._entries = deps.collections.open(HOST_MIGRATIONS)
+        self._index = MigrationIndex(self._entries.stored, deps.clock)
         self._locks = KeyedLocks()
+        self._owner_locks = KeyedLocks()
         self.changed = trio.Event()  # replaced after each change
 
     async def create_command(self, migration: Migration) -> None:
@@ -103,10 +111,22 @@ class MigrationStore:
             raise NotFound(UNKNOWN_MIGRATION_MESSAGE)
         return migration
 
-    async def list_proposed(self) -> list[Migration]:
-        """Return the migrations that have a proposal."""
-        migrations = map(self._follow_renames, (await self._entries.stored.read_all_or_skip()).values())
-        return [migration for migration in migrations if not HOST_MIGRATIONS.is_expired(migration, self._clock.now())]
+    async def list_summaries(self) -> list[MigrationSummary]:
+        """Return the summaries of the migrations that have a proposal."""
+        return await self._index.list_summaries()
+
+    async def read_listed(self, summaries: Iterable[MigrationSummary]) -> list[Migration]:
+        """Return the current migrations in the order of their summaries, without those that have expired since."""
+        migration_ids = [summary.id for summary in summaries]
+        migrations = await map_concurrently(self._index.read, migration_ids, max_concurrency=MAX_CONCURRENT_READS)
+        return [self._follow_renames(migration) for migration in migrations if migration is not None]
+
+    async def list_of_owner(self, owner: str, host: str | None = None) -> list[Migration]:
+        """Return an owner's migrations that have a proposal, optionally only those of one host."""
+        summaries = await self.list_summaries()
+        return await self.read_listed(
+            summary for summary in summaries if summary.owner == owner and host in {None, summary.host}
+        )
 
     @asynccontextmanager
     async def lock(self, migration_id: str) -> AsyncIterator[Migration]:
@@ -116,19 +136,38 @@ class MigrationStore:
 
     async def decline_without_token(self, owner: str, host: str) -> None:
         """Decline a host's migrations that have no token, and that therefore no revocation ends."""
-        for listed in await self.list_proposed():
-            if (listed.owner, listed.host) == (owner, host) and not (listed.token_id or listed.is_declined):
+        for listed in await self.list_of_owner(owner, host):
+            if not (listed.token_id or listed.is_declined):
                 with suppress(NotFound):  # the migration has just expired
                     async with self.lock(listed.id) as migration:
                         await self.save(replace(migration, is_declined=True))
 
     async def save_proposal(self, migration: Migration, invitation: Invitation) -> Migration:
-        """Use up the invitation, and store the migration. Raises Conflict if another host has used the invitation."""
-        # The invitation remembers the host, which can therefore repeat a request that fails between the two writes.
-        if invitation.record.get(_SECRET_HASH_FIELD) != migration.secret_hash:
-            claimed = replace(invitation, record={**invitation.record, _SECRET_HASH_FIELD: migration.secret_hash})
-            await self._invitations.redeem_invitation(claimed, f"{migration.source}, by '{migration.host}'")
-        return await self.save(migration)
+        """Use up the invitation, and store the migration.
+
+        Raises Conflict if another host has used the invitation, or if the team has stored too many proposals.
+        """
+        async with self._owner_locks.hold(migration.owner):
+            await self._check_team_limit(MigrationSummary.from_migration(migration))
+            # The invitation remembers the host, which can therefore repeat a request that fails between the two writes.
+            if invitation.record.get(_SECRET_HASH_FIELD) != migration.secret_hash:
+                claimed = replace(invitation, record={**invitation.record, _SECRET_HASH_FIELD: migration.secret_hash})
+                await self._invitations.redeem_invitation(claimed, f"{migration.source}, by '{migration.host}'")
+            return await self.save(migration)
+
+    async def _check_team_limit(self, new: MigrationSummary) -> None:
+        """Raise Conflict at a team's limit. Declined and finished migrations count, because they stay in storage."""
+        if not new.is_from_member:
+            return
+        stored = [summary for summary in await self.list_summaries() if summary.is_from_member]
+        sizes = [summary.proposal_bytes for summary in (*stored, new) if summary.owner == new.owner]
+        if len(sizes) > MAX_MEMBER_PROPOSALS or sum(sizes) > MAX_MEMBER_PROPOSAL_BYTES:
+            raise Conflict(
+                f"the members of '{new.owner}' have reached the limit of {MAX_MEMBER_PROPOSALS:,} stored proposals or "
+                f"{MAX_MEMBER_PROPOSAL_BYTES >> 20} MiB. A proposal is stored for a day, or for "
+                f"{CONFIRMATION_LIFETIME.days} days after its confirmation: try again later, or ask an administrator "
+                "to create the install command"
+            )
 
     async def save(self, migration: Migration) -> Migration:
         """Store and return a locked migration."""
