@@ -12,17 +12,20 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.x509.oid import SignatureAlgorithmOID
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.client_validation import is_self_issued
 from acme_manager.domain.private_ca.builtin import list_ca_certificates
 from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 
 E = TypeVar("E", bound=x509.ExtensionType)
 
 _MIN_RSA_BITS = 2048
+_SHA1_SIGNATURES = frozenset({SignatureAlgorithmOID.RSA_WITH_SHA1, SignatureAlgorithmOID.ECDSA_WITH_SHA1})
 _OTHER_ROOT_ADVICE = "use another root, or let the built-in CA generate a root, and have clients trust both roots"
 _STRICT_CLIENTS = "Python 3.13 and later with default settings, and `openssl verify -x509_strict`"
 
@@ -51,19 +54,48 @@ def validate_offline_root_import(bundle: str, signed: str, now: datetime) -> Seq
     return warnings
 
 
-def check_dropped_revocations(bundle: str, updated_bundle: str, confirmed: Set[int], now: datetime) -> set[int]:
-    """Return the serial numbers that the CRLs of `bundle` list, and their successors in `updated_bundle` lack.
+def require_known_crl_signers(signed: str, cas: Sequence[x509.Certificate]) -> None:
+    """Raise InvalidRequest if the PEM text `signed` has a CRL that none of the private CA's certificates has signed."""
+    for crl in extract_crls(signed):
+        if any(is_crl_signed_by(crl.parsed, ca) for ca in cas):
+            continue
+        known_names = format_truncated_name_list(dict.fromkeys(f"'{ca.subject.rfc4514_string()}'" for ca in cas))
+        raise InvalidRequest(
+            f"the CRL of '{crl.signer.name}' is not signed by a known CA, so nothing was imported. Known CAs: "
+            f"{known_names or 'none'}. Check that the file is from the right CA's folder, and that the CRL is signed "
+            "with SHA-256. For the built-in CA, import the first CRL together with the root and the intermediate. For "
+            "your own PKI engine, first add its issuer to config.yml, and import the CA's certificate into the engine"
+        )
 
-    Raises InvalidRequest unless each of these certificates is an expired CA of the bundle, or is `confirmed` by the
+
+def select_crls_of_cas(bundle: str, cas: Sequence[x509.Certificate]) -> list[BundledCrl]:
+    """Return the stored CRLs that these CAs have signed. Earlier releases also stored the CRLs of unrelated CAs.
+
+    A SHA-1 signature can't be verified here, so the CA's name decides: without that CRL, services refuse all clients.
+    """
+    subjects = {ca.subject for ca in cas}
+    return [
+        crl
+        for crl in extract_crls(bundle)
+        if any(is_crl_signed_by(crl.parsed, ca) for ca in cas)
+        or (crl.parsed.issuer in subjects and crl.parsed.signature_algorithm_oid in _SHA1_SIGNATURES)
+    ]
+
+
+def check_dropped_revocations(
+    bundle: str, updated_bundle: str, cas: Sequence[x509.Certificate], confirmed: Set[int], now: datetime
+) -> set[int]:
+    """Return the serial numbers that the CRLs of `cas` list in `bundle`, but no longer in `updated_bundle`.
+
+    Raises InvalidRequest unless each of these certificates is an expired member of `cas`, or is `confirmed` by the
     administrator. A CRL has no expiry dates, and the server has none of the offline CA's other certificates.
     """
-    cas = list_ca_certificates(bundle)
     expired = {(ca.issuer, ca.serial_number) for ca in cas if ca.not_valid_after_utc <= now}
     new_crls = extract_crls(updated_bundle)
     dropped = set[int]()
     unconfirmed = set[int]()
     ca_names = []
-    for crl in extract_crls(bundle):
+    for crl in select_crls_of_cas(bundle, cas):
         kept = (new_crl.read_revoked_serials() for new_crl in new_crls if new_crl.signer.matches(crl.signer))
         missing = crl.read_revoked_serials().difference(*kept)
         dropped |= missing

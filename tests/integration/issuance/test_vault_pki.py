@@ -21,6 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from tests.fakes.hierarchy import make_ca, to_pem
 from tests.integration.cluster.acme_recipes import run_client
 from tests.integration.issuance.vault_commands import PAGE, SET_UP, run_vault_commands
 from tests.integration.site import case, eventually, leaf, names
@@ -28,7 +29,7 @@ from tests.support.fork_server import completed
 from tests.support.node import Node, node
 from tests.support.program import free_port
 from tests.support.servers.openbao import OpenBao, openbao
-from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
+from tests.unit.domain.private_ca.external_root import build_root_crl
 
 ANOTHER_ROOT = next(block.text for block in PAGE if "root/rotate" in block.text)
 ISSUERS = next(yaml.safe_load(block.text)["issuer"] for block in PAGE if block.text.startswith("issuer:"))
@@ -52,9 +53,23 @@ async def end_with_ca(client: httpx.AsyncClient) -> None:
     assert leaf(issued).not_valid_after_utc == authority.not_valid_after_utc
 
 
+async def import_offline_root(running: Node, bao: OpenBao, folder: Path) -> str:
+    """Import a root and return its CRL, which is accepted only once the engine has the root."""
+    offline_root = make_ca("Offline root")
+    crl = build_root_crl(offline_root.certificate, offline_root.key, SystemClock().now())
+    (folder / "root.crl").write_text(crl)
+    import_crl = ("storage", "ca-signed", f"{folder}/root.crl")
+    refused = await completed(import_crl, folder=running.folder, env={})
+    assert b"is not signed by a known CA" in refused.stderr
+    await bao.api("POST", "pki/issuers/import/cert", {"pem_bundle": to_pem(offline_root.certificate)})
+    done = await completed(import_crl, folder=running.folder, env={})
+    assert done.returncode == 0, done
+    return crl
+
+
 def revoked_in(bundle: Mapping[str, str]) -> list[int]:
     """Return the serial numbers in the CRLs of both roots and of an offline root."""
-    assert len(x509.load_pem_x509_certificates(bundle["roots"].encode())) == 2
+    assert len(x509.load_pem_x509_certificates(bundle["roots"].encode())) == 3
     crls = [x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(bundle["revoked"])]
     assert len(crls) == 3
     return [entry.serial_number for crl in crls for entry in crl]
@@ -113,9 +128,7 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
                 unstored = (await client.post("/api/v1/certificate", json=csr_request)).raise_for_status().json()
                 assert "without the requested clientAuth" in running.program.log()
             with case("the CRL of a root whose key is elsewhere"):
-                (tmp_path / "root.crl").write_text(crl := build_root_crl(*new_root(), SystemClock().now()))
-                done = await completed(("storage", "ca-signed", f"{tmp_path}/root.crl"), folder=running.folder, env={})
-                assert done.returncode == 0, done
+                crl = await import_offline_root(running, bao, tmp_path)
             with case("revoked"):
                 bundle = (await client.get("/api/v1/issuers/private-client/trust")).json()
                 assert revoked_in(bundle) == []

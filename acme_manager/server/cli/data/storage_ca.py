@@ -22,7 +22,7 @@ from acme_manager.common.cli.server_user import (
     resolve_output_path,
     use_invoker_privileges,
 )
-from acme_manager.common.config.model import Config
+from acme_manager.common.config.model import VAULT_PKI, Config
 from acme_manager.common.errors import (
     Conflict,
     InvalidRequest,
@@ -48,6 +48,7 @@ from acme_manager.server.services.features.private_ca.offline_changes import (
     import_from_offline_root,
     preview_root_rotation,
 )
+from acme_manager.server.services.features.private_ca.publication import read_engine_cas
 
 
 async def write_intermediate_csr(config: Config, flags: DryRunFlags, target: str) -> None:
@@ -82,9 +83,16 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
     if contents.private_keys:
         _print_warnings([f"{file} contains a private key, which is never imported: delete the file from this server"])
     prefix = config.vault.certificate_prefix
-    import_file = partial(import_from_offline_root, prefix=prefix, signed=pem, confirmed_serials=confirmed_serials)
     preview_warnings: Sequence[str] = ()
     async with open_vault(config.vault, CollectorRegistry()) as storage:
+        engine_cas = await read_engine_cas(storage.get_pki_engine(path) for path in _list_external_engines(config))
+        import_file = partial(
+            import_from_offline_root,
+            prefix=prefix,
+            signed=pem,
+            engine_cas=engine_cas,
+            confirmed_serials=confirmed_serials,
+        )
         rotation = await preview_root_rotation(storage, prefix, pem)
         if rotation or flags.dry_run:
             preview_warnings = await import_file(storage, now=SystemClock().now(), dry_run=True)
@@ -114,6 +122,13 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
             f"roots, and run:\n  acme-manager issuer retire-root ISSUER {fingerprint}"
         )
     print(CRL_REMINDER)
+
+
+def _list_external_engines(config: Config) -> list[str]:
+    """Return the paths of the issuers' PKI engines in an external Vault. Only config.yml can define such issuers."""
+    if config.embedded is not None:
+        return []
+    return sorted({issuer.engine for issuer in config.issuers.values() if issuer.type == VAULT_PKI})
 
 
 def _print_warnings(warnings: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ import structlog
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, encode_public_key_info
-from acme_manager.domain.private_ca.builtin import list_ca_certificates
+from acme_manager.domain.private_ca.builtin import list_ca_certificates, split_ca_bundle
 from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK, extract_crls
 from acme_manager.domain.relations import HISTORY
@@ -64,7 +64,8 @@ async def update_restored_crls(storage: Storage, prefix: str, overwritten: Entri
     restored_bundle = str(record.get("pem"))
     bundle = restored_bundle
     current_count = 0
-    for key, restored in _index_crls(restored_bundle).items():
+    restored_crls = _index_crls(restored_bundle)
+    for key, restored in restored_crls.items():
         kept = await StoredCollection(OFFLINE_CRLS, storage, prefix).read_or_skip(key)
         newest = _choose_newest(restored, kept or restored)
         bundle = bundle.replace(restored.pem, newest.pem)
@@ -72,7 +73,9 @@ async def update_restored_crls(storage: Storage, prefix: str, overwritten: Entri
             current_count += 1
     if bundle != restored_bundle:
         await storage.put(path, {**record, "pem": bundle}, expected=stored.version)
-    if current_count < len(CRL_PEM_BLOCK.findall(bundle)):
+    # The built-in CA publishes only its own CRLs. The signers of the CRLs for an external engine are unknown here.
+    published_count = len(restored_crls) if split_ca_bundle(bundle) else len(CRL_PEM_BLOCK.findall(bundle))
+    if current_count < published_count:
         _log.warning(
             "the restored CRL of the offline root lacks any later revocations, so services may admit revoked clients. "
             "Once the server runs, import the root's current CRL with 'acme-manager-server storage ca-signed FILE'"

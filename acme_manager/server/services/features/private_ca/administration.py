@@ -148,10 +148,7 @@ class PrivateCaService:
         reviews = self._restore_reviews
         tasks.add_subscriptions(partial(reviews.watch_reviews, self._revalidator.check_now.notify))
         tasks.add_dependency_monitor(
-            _SET_UP_INTERVAL_SECONDS,
-            "CRLs",
-            partial(check_offline_root_crl_expiry, self._deps),
-            after_state_loaded=True,
+            _SET_UP_INTERVAL_SECONDS, "CRLs", self._check_offline_crl_expiry, after_state_loaded=True
         )
         tasks.add_dependency_monitor(
             _CRL_CHECK_INTERVAL_SECONDS, "private CA CRLs", self.check_crl_readiness, after_state_loaded=True
@@ -208,6 +205,10 @@ class PrivateCaService:
             return await self._revalidator.run_once(cas)
         except Unavailable:  # storage and the cluster have their own alerts, and the next run continues
             return {}
+
+    async def _check_offline_crl_expiry(self) -> HealthResults:
+        engines = [ca.engine for ca in dict.fromkeys(self._cas_by_issuer().values())]
+        return await check_offline_root_crl_expiry(self._deps, engines) if engines else {}
 
     async def check_crl_readiness(self) -> HealthResults:
         """Return the parts `crl ENGINE` of `/ready`, for the engines that have a problem."""

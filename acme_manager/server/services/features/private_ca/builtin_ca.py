@@ -6,7 +6,7 @@ signs certificates and CRLs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 import attrs
@@ -25,6 +25,8 @@ from acme_manager.domain.private_ca.builtin import (
     select_signing_intermediate,
     split_ca_bundle,
 )
+from acme_manager.server.issuance.pki_engine import PkiEngineApi
+from acme_manager.server.services.features.private_ca.publication import read_engine_cas
 from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
 from acme_manager.server.services.issuers.private_ca_roles import set_distribution_point, write_roles
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
@@ -172,13 +174,11 @@ async def _read_default_issuer_id(engine: PkiEngine) -> str:
         return ""
 
 
-async def check_offline_root_crl_expiry(deps: NodeDeps) -> HealthResults:
-    """Return a finding for `/ready` if the CRL of an offline root has expired or expires soon."""
+async def check_offline_root_crl_expiry(deps: NodeDeps, engines: Iterable[PkiEngineApi]) -> HealthResults:
+    """Return a finding for `/ready` if the CRL of an offline root in these engines has expired or expires soon."""
     findings = dict[str, str]()
     now = deps.clock.now()
-    if all(issuer.type != VAULT_PKI for issuer in deps.settings.issuers.values()):
-        return findings
-    for pem in await PrivateCaRecords(deps.collections).list_offline_root_crls():
+    for pem in await PrivateCaRecords(deps.collections).list_offline_root_crls(await read_engine_cas(engines)):
         crl = x509.load_pem_x509_crl(pem.encode())
         last_update = crl.last_update_utc
         next_update = crl.next_update_utc

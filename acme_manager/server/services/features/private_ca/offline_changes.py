@@ -26,7 +26,11 @@ from acme_manager.domain.private_ca.builtin import (
     list_ca_certificates,
     prepare_intermediate_csr,
 )
-from acme_manager.domain.private_ca.offline_root import check_dropped_revocations, validate_offline_root_import
+from acme_manager.domain.private_ca.offline_root import (
+    check_dropped_revocations,
+    require_known_crl_signers,
+    validate_offline_root_import,
+)
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.features.private_ca.declarations import (
@@ -64,18 +68,22 @@ async def import_from_offline_root(
     signed: str,
     now: datetime,
     *,
+    engine_cas: Sequence[x509.Certificate] = (),
     confirmed_serials: Set[int] = frozenset(),
     dry_run: bool = False,
 ) -> Sequence[str]:
     """Store an intermediate or a CRL from an offline CA (PEM), and return warnings. Raises InvalidRequest, Conflict.
 
+    `engine_cas` are the CAs in the PKI engines of an external Vault, whose CRLs are stored here too.
     `confirmed_serials` are the revocations that the administrator allows a new CRL to drop.
     """
     records = OfflineCollection(BUILTIN_CA, storage, prefix)
     stored_bundle = await _read_bundle(records)
     warnings = validate_offline_root_import(stored_bundle, signed, now)
     bundle = import_signed_intermediate(stored_bundle, signed)
-    dropped_serials = check_dropped_revocations(stored_bundle, bundle, confirmed_serials, now)
+    known_cas = [*list_ca_certificates(bundle), *engine_cas]
+    require_known_crl_signers(signed, known_cas)
+    dropped_serials = check_dropped_revocations(stored_bundle, bundle, known_cas, confirmed_serials, now)
     if list_ca_certificates(bundle) != list_ca_certificates(stored_bundle):
         warnings = [*warnings, *verify_trial_certificate(bundle, now)]
     if has_policy_ca(bundle):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -189,14 +189,15 @@ class CaPublicationReader:
             for ca in authorities
         ]
         roots = dict.fromkeys(certificate_to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
-        offline_crls = await self._records.list_offline_root_crls()
+        cas = [ca.certificate for ca in authorities]
+        offline_crls = await self._records.list_offline_root_crls(cas)
         pems = [*offline_crls, *(crl.pem for crl in merged.values())]
         trust = TrustBundle(
             roots="".join(roots),
             revoked="".join(f"{pem}\n" for pem in pems),
             retired_roots=await self._list_retired_roots(authorities),
         )
-        offline_revocations = read_revoked_serials(offline_crls, [ca.certificate for ca in authorities])
+        offline_revocations = read_revoked_serials(offline_crls, cas)
         return PublishedCaState(
             authorities=authorities,
             trust=trust,
@@ -232,8 +233,7 @@ class CaPublicationReader:
 
     async def _get_issuer_certificate(self, issuer_id: str) -> x509.Certificate:
         if issuer_id not in self._certificates:
-            issuer = await self._engine.send_request("GET", f"issuer/{issuer_id}/json")
-            self._certificates[issuer_id] = x509.load_pem_x509_certificate(issuer["certificate"].encode())
+            self._certificates[issuer_id] = await _read_issuer_certificate(self._engine, issuer_id)
         return self._certificates[issuer_id]
 
     async def _is_root_revoked(self, root: PrivateCaAuthority) -> bool:
@@ -300,6 +300,21 @@ def _build_trust_store(
         revoked_serials=revoked_serials,
         retired_roots=[root.certificate for root in roots if root.retired],
     )
+
+
+async def read_engine_cas(engines: Iterable[PkiEngineApi]) -> list[x509.Certificate]:
+    """Return the certificates of all roots and intermediates in these engines. Raises Unavailable."""
+    cas = list[x509.Certificate]()
+    for engine in engines:
+        with suppress(IssuanceFailed):  # the engine is missing or empty, which the issuer's health check reports
+            for issuer_id in (await engine.send_request("LIST", "issuers"))["key_info"]:
+                cas.append(await _read_issuer_certificate(engine, issuer_id))
+    return cas
+
+
+async def _read_issuer_certificate(engine: PkiEngineApi, issuer_id: str) -> x509.Certificate:
+    issuer = await engine.send_request("GET", f"issuer/{issuer_id}/json")
+    return x509.load_pem_x509_certificate(issuer["certificate"].encode())
 
 
 class EngineCertificate(msgspec.Struct, frozen=True, kw_only=True):

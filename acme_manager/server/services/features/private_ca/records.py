@@ -17,7 +17,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
-from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
+from acme_manager.domain.private_ca.offline_root import select_crls_of_cas
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.features.private_ca.declarations import (
@@ -157,14 +157,14 @@ class PrivateCaRecords:
         """Store the bundle of the built-in CA. Also raises Conflict unless the stored bundle is `expected`."""
         await self._built_in_ca.edit("", partial(replace_bundle, expected, bundle))
 
-    async def list_offline_root_crls(self) -> list[str]:
-        """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of and below retired roots."""
+    async def list_offline_root_crls(self, cas: Sequence[x509.Certificate]) -> list[str]:
+        """Return the CRLs (PEM) that `storage ca-signed` has imported for these CAs, unless their root is retired."""
         record = await self._built_in_ca.stored.read_or_skip("")
         bundle = record.pem if record else ""
-        crls = CRL_PEM_BLOCK.findall(bundle)
+        crls = select_crls_of_cas(bundle, cas)
         retired_roots = set(await self.list_retired_roots() if crls else ())
         retired = [*retired_roots, *_list_cas_only_below(retired_roots, bundle)]
-        return [pem.strip() for pem in crls if not _is_crl_of_any(pem, retired)]
+        return [crl.pem.strip() for crl in crls if not any(is_crl_signed_by(crl.parsed, ca) for ca in retired)]
 
 
 def replace_bundle(expected: str, bundle: str, stored: PemRecord | None) -> PemRecord:
@@ -181,8 +181,3 @@ def _list_cas_only_below(roots: set[x509.Certificate], bundle: str) -> list[x509
     cas = [x509.load_pem_x509_certificate(pem.encode()) for pem in split_ca_bundle(bundle)]
     keys_in_use = {encode_public_key_info(ca) for ca in cas if not find_root_certificates(ca, cas) <= roots}
     return [ca for ca in cas if encode_public_key_info(ca) not in keys_in_use]
-
-
-def _is_crl_of_any(pem: str, cas: Sequence[x509.Certificate]) -> bool:
-    crl = x509.load_pem_x509_crl(pem.encode())
-    return any(is_crl_signed_by(crl, ca) for ca in cas)

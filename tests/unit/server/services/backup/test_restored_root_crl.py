@@ -27,6 +27,7 @@ def create_storage_with(bundle):
         ("old", "lost", "old", True),
         ("old", "damaged", "old", True),
         ("old", "namesake", "old", True),
+        ("unrelated", "unrelated", "unrelated", False),
         ("online", "lost", "online", False),
     ],
 )
@@ -37,6 +38,7 @@ async def test_restore_keeps_the_newer_crl_of_the_same_root(restore, saved, over
         "old": root.sign_crl() + to_pem(root.certificate),
         "new": root.sign_crl(7) + to_pem(root.certificate),
         "namesake": namesake.sign_crl(7) + to_pem(namesake.certificate),
+        "unrelated": make_ca("Other").sign_crl() + root.sign_crl() + to_pem(root.certificate),
         "online": to_pem(root.certificate),
         "damaged": "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n",
         "lost": "",
