@@ -5,6 +5,8 @@ A root is installed on every host and lasts for decades, so a defect has to be f
 
 from __future__ import annotations
 
+import json
+import math
 from collections.abc import Iterator, Sequence, Set
 from datetime import datetime
 from typing import TypeVar
@@ -16,6 +18,7 @@ from cryptography.x509.oid import SignatureAlgorithmOID
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.client_validation import is_self_issued
+from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.domain.private_ca.builtin import list_ca_certificates
 from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
@@ -25,6 +28,8 @@ from acme_manager.domain.times import format_utc_time
 E = TypeVar("E", bound=x509.ExtensionType)
 
 _MIN_RSA_BITS = 2048
+_MAX_SERIALS_IN_MESSAGE = 50
+_MAX_BUNDLE_BYTES = MAX_SECRET_BYTES - 2 * KIB  # as a JSON string; the record has further fields
 _SHA1_SIGNATURES = frozenset({SignatureAlgorithmOID.RSA_WITH_SHA1, SignatureAlgorithmOID.ECDSA_WITH_SHA1})
 _OTHER_ROOT_ADVICE = "use another root, or let the built-in CA generate a root, and have clients trust both roots"
 _STRICT_CLIENTS = "Python 3.13 and later with default settings, and `openssl verify -x509_strict`"
@@ -106,21 +111,40 @@ def check_dropped_revocations(
     if unconfirmed:
         raise InvalidRequest(
             f"the new CRL of {' and '.join(ca_names)} lacks revocations of the current CRL, so services would accept "
-            f"the certificates with these serial numbers again: {format_serials(unconfirmed)}. Create the CRL with "
-            "the tool and the database that made the current CRL. If these certificates have expired, or are meant "
-            "to be valid again, list their serial numbers in --drop-revocations"
+            f"the certificates with these serial numbers again: {_format_first_serials(unconfirmed)}. Create the CRL "
+            "with the tool and the database that made the current CRL. If these certificates have expired, or are "
+            "meant to be valid again, list their serial numbers in --drop-revocations"
         )
     if confirmed - dropped:
         raise InvalidRequest(
-            f"the file drops no revocation with these serial numbers: {format_serials(confirmed - dropped)}. Remove "
-            "these numbers from --drop-revocations"
+            f"the file drops no revocation with these serial numbers: {_format_first_serials(confirmed - dropped)}. "
+            "Remove these numbers from --drop-revocations"
         )
     return dropped
+
+
+def require_storable_size(bundle: str) -> None:
+    """Raise InvalidRequest if a bundle, with its CRLs, is too large for its storage record."""
+    size = len(json.dumps(bundle))
+    if size > _MAX_BUNDLE_BYTES:
+        raise InvalidRequest(
+            f"the imported CRLs and the built-in CA would take {math.ceil(size / KIB):,} KiB, but the limit is "
+            f"{_MAX_BUNDLE_BYTES // KIB} KiB, or about 10,000 revocations. The current CRLs stay in use. Keep every "
+            "revocation of a certificate that has not expired, or services accept that certificate again. Remove only "
+            "expired certificates from the CA's database, create the CRL again, and import the CRL with their serial "
+            "numbers in --drop-revocations. If the CRL is still too large, move the clients to a new root"
+        )
 
 
 def format_serials(serials: Set[int]) -> str:
     """Return serial numbers in the format of `--drop-revocations`."""
     return ",".join(f"{serial:02X}" for serial in sorted(serials))
+
+
+def _format_first_serials(serials: Set[int]) -> str:
+    listed = format_serials(set(sorted(serials)[:_MAX_SERIALS_IN_MESSAGE]))
+    unlisted_count = len(serials) - _MAX_SERIALS_IN_MESSAGE
+    return f"{listed} and {unlisted_count:,} more" if unlisted_count > 0 else listed
 
 
 def _find_ca_certificate_errors(certificate: x509.Certificate, now: datetime) -> Iterator[str]:

@@ -29,6 +29,7 @@ from acme_manager.domain.private_ca.builtin import (
 from acme_manager.domain.private_ca.offline_root import (
     check_dropped_revocations,
     require_known_crl_signers,
+    require_storable_size,
     validate_offline_root_import,
 )
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
@@ -58,6 +59,7 @@ async def create_intermediate_csr(storage: Storage, prefix: str) -> str:
     records = OfflineCollection(BUILTIN_CA, storage, prefix)
     stored_bundle = await _read_bundle(records)
     bundle, request = prepare_intermediate_csr(stored_bundle)
+    require_storable_size(bundle)
     await records.edit("", partial(replace_bundle, stored_bundle, bundle))
     return request
 
@@ -83,6 +85,7 @@ async def import_from_offline_root(
     bundle = import_signed_intermediate(stored_bundle, signed)
     known_cas = [*list_ca_certificates(bundle), *engine_cas]
     require_known_crl_signers(signed, known_cas)
+    require_storable_size(bundle)
     dropped_serials = check_dropped_revocations(stored_bundle, bundle, known_cas, confirmed_serials, now)
     if list_ca_certificates(bundle) != list_ca_certificates(stored_bundle):
         warnings = [*warnings, *verify_trial_certificate(bundle, now)]

@@ -82,6 +82,28 @@ async def test_root_crl_drops_only_expired_and_confirmed_revocations() -> None:
         assert await records.list_expired_serials() == {0xA, expired.serial_number}
 
 
+@pytest.mark.exhaustive
+async def test_size_limit_of_root_crls_is_explained_and_refusals_stay_short() -> None:
+    root = make_ca("Root")
+    serials = range(1 << 126, (1 << 126) + 11_000)  # as long as those of easy-rsa
+    async with open_harness() as harness:
+        records = PrivateCaRecords(harness.base.collections)
+        await records.replace_builtin_bundle("", to_pem(root.certificate))
+        import_crl = partial(import_from_offline_root, harness.storage, harness.base.certificate_prefix, now=NOW)
+        await import_crl(root.sign_crl(*serials[:10_000]))
+        too_large = root.sign_crl(*serials[1:])
+        for dry_run in (True, False):
+            with pytest.raises(InvalidRequest, match=r"limit is 510 KiB.*Remove only expired certificates"):
+                await import_crl(too_large, confirmed_serials={serials[0]}, dry_run=dry_run)
+        assert await records.list_expired_serials() == set()
+
+        with pytest.raises(InvalidRequest, match=rf"again: {serials[0]:X},\S+ and 9,950 more\."):
+            await import_crl(root.sign_crl())
+        with pytest.raises(InvalidRequest, match=r"drops no revocation .* and 950 more\."):
+            await import_crl(root.sign_crl(*serials[:10_000]), confirmed_serials=set(serials[10_000:]))
+        await import_crl(root.sign_crl(*serials[1000:]), confirmed_serials=set(serials[:1000]))
+
+
 @pytest.mark.parametrize("dry_run", [False, True])
 async def test_crl_of_an_unknown_ca_is_refused(dry_run: bool) -> None:
     root = make_ca("VPN")
