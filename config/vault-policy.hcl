@@ -55,11 +55,14 @@ path "auth/approle/role/acme-manager/secret-id/lookup" {
   capabilities = ["update"]
 }
 
-# Renew the server's own token, and revoke it when the server stops. Vault's "default" policy already grants both; they
-# are listed for roles with token_no_default_policy=true.
+# Renew the server's own token, revoke it when the server stops, and see when a denied permission has been added. Vault's
+# "default" policy already grants all three; they are listed for roles with token_no_default_policy=true.
 path "auth/token/renew-self" {
   capabilities = ["update"]
 }
 path "auth/token/revoke-self" {
+  capabilities = ["update"]
+}
+path "sys/capabilities-self" {
   capabilities = ["update"]
 }

@@ -75,6 +75,7 @@ class VaultClient:
         abandon_on_cancel: bool = False,
         single_attempt: bool = False,
         urgent: bool = False,
+        is_optional: bool = False,
         is_permanent_error: Callable[[VaultResponseError], bool] = lambda _: False,
     ) -> VaultResponse:
         """Send a request, retrying temporary failures unless `single_attempt` is set.
@@ -82,7 +83,7 @@ class VaultClient:
         Logs in again once after a 403. Raises StorageUnavailable and StorageDenied, and VaultResponseError for statuses
         that only the caller can judge (400, 404). `is_permanent_error` selects further responses that are raised
         unchanged, although their status suggests a retry. Repeating writes is safe, because check-and-set lets only one
-        attempt succeed.
+        attempt succeed. If the policy denies a request that `is_optional`, the response is empty, and nothing alerts.
         """
         # With `wake_on_response`, the first response to another request ends the retry delay.
         may_have_succeeded = False
@@ -95,7 +96,7 @@ class VaultClient:
             try:
                 async with self.rate_limit_queue.acquire_request_slot(ticket, self.config, may_wait=not single_attempt):
                     with _unwrap_login_errors():
-                        response = await self._send_authenticated(permission, request, abandon_on_cancel)
+                        response = await self._send_authenticated(permission, request, abandon_on_cancel, is_optional)
             except (VaultNoResponseError, VaultResponseError) as error:
                 if isinstance(error, VaultResponseError):
                     if (
@@ -151,7 +152,7 @@ class VaultClient:
         self._logged_errors.add(str(error))
 
     async def _send_authenticated(
-        self, permission: RequiredPermission, request: RequestBuilder, abandon_on_cancel: bool
+        self, permission: RequiredPermission, request: RequestBuilder, abandon_on_cancel: bool, is_optional: bool
     ) -> VaultResponse:
         send = partial(
             self._transport.send_request, request, abandon_on_cancel=abandon_on_cancel, is_read=permission.is_read
@@ -164,12 +165,16 @@ class VaultClient:
             if error.status != 403:
                 raise
             denied = translate_vault_error(error, permission)
+        if is_optional and await self._is_token_valid(token):  # a needless login may spend a use of the secret ID
+            return {}
         if await self._login.replace_rejected_token(token):
             try:
                 return await send()
             except VaultResponseError as error:
                 if error.status != 403:
                     raise
+            if is_optional:
+                return {}
             if self._login.max_token_uses:
                 reason = "the Vault token has reached its use limit, or lacks this permission"
                 raise VaultResponseError(503, [f"{reason}. {load_runbook_entries()['token uses'].advice}"], {})
@@ -194,9 +199,15 @@ class VaultClient:
         is_allowed = await self._query_policy_allows(permission)
         return trio.current_time() < denied_at + _DENIAL_EXPIRY_SECONDS if is_allowed is None else not is_allowed
 
-    async def is_allowed(self, permission: RequiredPermission) -> bool:
-        """Return whether the policy certainly allows an optional request. Asking is not reported as a denial."""
-        return bool(await self._query_policy_allows(permission))
+    async def _is_token_valid(self, token: str) -> bool:
+        """Return whether Vault still accepts a token for the mount lookup, which needs no rule in the policy."""
+        try:
+            await self._transport.send_request(self._build_mount_request, abandon_on_cancel=True)
+        except VaultResponseError as error:
+            if is_transient_error(error):
+                raise
+            return False
+        return token == self._transport.adapter.token  # another task may have logged in meanwhile
 
     async def _query_policy_allows(self, permission: RequiredPermission) -> bool | None:
         """Return whether the policy allows a request, or None if Vault does not report that."""

@@ -38,6 +38,15 @@ class PkiEngine:
 
     async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
         """Return the data of a response. See issuance/pki_engine.py for the errors."""
+        return await self._send(method, path, body, is_optional=False)
+
+    async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
+        """Return the data at a path, or nothing if the policy denies reading it. Raises like `send_request`."""
+        return await self._send("GET", path, None, is_optional=True)
+
+    async def _send(
+        self, method: str, path: str, body: Mapping[str, Any] | None, *, is_optional: bool
+    ) -> Mapping[str, Any]:
         permission = RequiredPermission(_CAPABILITIES.get(method, "update"), f"{self.path}/{path}")
         builds_crl = _MAY_BUILD_CRL.fullmatch(path) is not None
 
@@ -50,6 +59,7 @@ class PkiEngine:
                 permission,
                 build_request,
                 abandon_on_cancel=builds_crl or method in _CAPABILITIES,  # a node that stops must not wait that long
+                is_optional=is_optional,
                 is_permanent_error=_is_permanent_engine_error,
             )
         except StorageDenied as error:
@@ -69,12 +79,6 @@ class PkiEngine:
             ) from refusal
         lease = {"lease_id": response["lease_id"]} if response.get("lease_id") else {}
         return {**(response.get("data") or {}), **lease}
-
-    async def read_if_allowed(self, path: str) -> Mapping[str, Any]:
-        """Return the data at a path, or nothing if the policy denies reading it. Raises like `send_request`."""
-        if not await self._client.is_allowed(RequiredPermission("read", f"{self.path}/{path}")):
-            return {}
-        return await self.send_request("GET", path)
 
 
 def _is_permanent_engine_error(error: VaultResponseError) -> bool:

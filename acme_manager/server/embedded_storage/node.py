@@ -66,15 +66,12 @@ SERVER_APPROLE = "manager"
 ADMIN_APPROLE = "keeper"
 _MAX_REQUEST_DURATION = "1h"  # a large snapshot may be restored over a slow connection
 MAX_ENTRY_BYTES = 16 * 1024 * 1024  # a CRL is one entry of Raft, with 39 bytes for each revoked certificate
-POLICY_REVISION = 7  # raise it with every change to a policy: `upgrade_role_policies` brings it to storage that exists
+POLICY_REVISION = 8  # raise it with every change to a policy: `upgrade_role_policies` brings it to storage that exists
 # The policy `default` contains templates, so OpenBao would parse that policy again for every request.
 _NO_DEFAULT_POLICY = "token_no_default_policy"
 
 
 _ADDITIONAL_SERVER_POLICY = """
-# Check a permission without causing a denial (storage/client.py).
-path "sys/capabilities-self" { capabilities = ["update"] }
-
 # The private CA (services/features/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }

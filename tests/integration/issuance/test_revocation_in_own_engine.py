@@ -18,9 +18,11 @@ from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
 from scripts.support.markdown_pages import blocks
 from tests.fakes.crl_ca import CrlCa
+from tests.fakes.hierarchy import make_ca
 from tests.integration.issuance.private_ca_nodes import ISSUER_URL, CaNode, ShiftedClock, open_ca_node
+from tests.integration.issuance.vault_commands import SET_UP
 from tests.integration.site import case
-from tests.integration.storage.roles import make_role, set_policy
+from tests.integration.storage.roles import SHIPPED_POLICY, make_role, set_policy
 from tests.support.faults import Answer, fault_proxy
 from tests.support.mutual_tls import CLIENT_ISSUER, create_private_ca
 from tests.support.servers.openbao import OpenBao, openbao
@@ -37,6 +39,7 @@ path "pki/revoke" { capabilities = ["update"] }
 ROTATE = 'path "pki/crl/rotate" { capabilities = ["read"] }\n'
 [ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/vault-pki.md") if block.language == "hcl")
 SIGN_CRL, MERGE_CRLS = ADD_TO_CRL.strip().splitlines()
+DOCUMENTED_POLICY = "\n".join(line for line in SET_UP.splitlines() if line.startswith("path "))
 TOO_LARGE = "1 error occurred:\n\t* error storing CRL: put failed due to value being too large; got 1072840 bytes\n\n"
 UNKNOWN_SERIAL = 0x0FA0_0003
 
@@ -282,6 +285,33 @@ async def revoked_roots_leave_the_bundle(bao: OpenBao, node: CaNode) -> None:
         assert_refused(await node.client.get(f"{ISSUER_URL}/{path}"), 503, "pki/issuers/import/cert pem_bundle=")
     imported = await bao.api("POST", "pki/issuers/import/cert", {"pem_bundle": top["certificate"]})
     assert (await node.trust()).json()["roots"].strip() == top["certificate"].strip()
-    await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + 'path "pki/issuer/+" { capabilities = ["read"] }')
+    await set_policy(bao, "pki", DOCUMENTED_POLICY)
     await bao.api("POST", f"pki/issuer/{imported['data']['imported_issuers'][0]}/revoke")
     assert_refused(await node.trust(), 503, "revoked or retired")
+
+
+@pytest.mark.parametrize("is_current_policy", [True, False], ids=["current policy", "earliest policy"])
+async def test_documented_policy_suffices_without_vaults_default_policy(tmp_path, is_current_policy):
+    """The earliest documented policy allows no optional reads, which must cause neither alerts nor logins."""
+    async with openbao(tmp_path) as bao:
+        await create_private_ca(bao)
+        leaked = make_ca("Leaked")
+        bundle = key_to_pem(leaked.key) + certificate_to_pem(leaked.certificate)
+        imported = await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": bundle})
+        await bao.api("POST", f"pki/issuer/{imported['data']['imported_issuers'][0]}/revoke")
+        storage = await make_role(bao, token_policies=["shipped", "pki"], token_no_default_policy=True)
+        await set_policy(bao, "shipped", SHIPPED_POLICY.read_text().partition('path "sys/capabilities-self"')[0])
+        await set_policy(bao, "pki", DOCUMENTED_POLICY if is_current_policy else SIGN_AND_REVOKE + ROTATE)
+        async with open_ca_node(storage, ShiftedClock()) as node:
+            [leaf, *_] = await node.issue("client")
+            token = await node.vault._login.get_token()
+            assert (await node.revoke_and_delete("client")).is_success
+            assert await node.listed_serials() >= {leaf.serial_number}
+            is_retired = certificate_to_pem(leaked.certificate) not in (await node.trust()).json()["roots"]
+            assert is_retired == is_current_policy
+            assert bool(await node.ca.engine.read_if_allowed("roles/clients")) == is_current_policy
+            assert await node.vault._login.get_token() == token
+
+            await bao.api("POST", "auth/token/revoke", {"token": token})  # also causes a 403
+            assert bool(await node.ca.engine.read_if_allowed("roles/clients")) == is_current_policy
+            assert await node.vault._client.check_permissions() == {}

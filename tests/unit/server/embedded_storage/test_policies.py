@@ -6,7 +6,7 @@ import hashlib
 
 from acme_manager.server.embedded_storage.node import POLICY_REVISION, build_role_policies
 
-REVISION_AND_DIGEST = (7, "fbd4182e7e687211")
+REVISION_AND_DIGEST = (8, "305f98b1b988c35b")
 
 
 def test_a_changed_policy_has_a_new_revision() -> None:
