@@ -1,7 +1,7 @@
 """`acme-manager-server`: reads the command line and the configuration, then runs a node or a command.
 
 Exit codes: 0 after a graceful shutdown, 1 after an error, 2 for an invalid command line, 130 if interrupted before the
-node handles signals. Under systemd, an invalid configuration file exits with 78.
+node handles signals. Under systemd, an invalid configuration file and FIPS mode exit with 78.
 """
 
 from __future__ import annotations
@@ -20,7 +20,12 @@ import trio
 
 from acme_manager.common.build import version_block
 from acme_manager.common.cli.commands import parse_command_line
-from acme_manager.common.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
+from acme_manager.common.cli.failure import (
+    EXIT_CONFIG_INVALID,
+    is_caused_by_hidden_credentials,
+    report_fatal_error,
+    should_log_plain_text,
+)
 from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.cli.installed import INSTALLED_SERVER
 from acme_manager.common.cli.output_file import parse_output_path
@@ -36,6 +41,7 @@ from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.server.cli.commands import SERVER
 from acme_manager.server.cli.data.copy_mode import require_isolated_test_copy
 from acme_manager.server.cli.data.storage_flags import DryRunFlags, RestoreFlags, reject_flags_without_effect
+from acme_manager.server.cli.fips import FIPS_MODE_MESSAGE, is_blake2_available
 from acme_manager.server.cli.health import check_server_health
 
 PROGRAM = SERVER.name
@@ -59,6 +65,7 @@ _MODULE_COMMANDS = {
 }
 """The commands that parse their flags themselves, and their modules below this package."""
 _BACKUP_COMMANDS: Mapping[str, type[Flags]] = {"backup": DryRunFlags, "restore": RestoreFlags}
+_NODE_SETUP_COMMANDS = frozenset({"init", "join", "restore"})
 _ROLLOVER_FLAG = "account_rollover"
 _ONE_SHOT_HANDLERS = {
     _ROLLOVER_FLAG: ("offline", "roll_over"),
@@ -75,6 +82,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     command = invocation.command
     if command in {*_BACKUP_COMMANDS, "storage"}:
         reject_flags_without_effect(invocation)
+    if command in _NODE_SETUP_COMMANDS and not is_blake2_available():
+        return _refuse_fips_mode()
     if command in _MODULE_COMMANDS:
         subcommands = [subcommand.name for subcommand in invocation.path[2:]]
         module = import_module(f"acme_manager.server.cli.{_MODULE_COMMANDS[command]}")
@@ -87,6 +96,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     prints_result = bool(command) or flags.config_check or _prints_result_to_stdout(flags)
     is_service = not (prints_result or flags.health or flags.account_rollover)
+    if is_service and not is_blake2_available():
+        return _refuse_fips_mode()
     if not is_service:
         flags = INSTALLED_SERVER.parse_flags_with_defaults(flags_class, PROGRAM, words)
     if flags.health:
@@ -98,6 +109,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _run_server_or_command(flags, *files)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
         return report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
+
+
+def _refuse_fips_mode() -> int:
+    """Print why no node can run on this host, and return the exit code, after which systemd tries no restart."""
+    print(f"Error: {FIPS_MODE_MESSAGE}", file=sys.stderr)
+    return EXIT_CONFIG_INVALID if SystemdNotifier() else 1
 
 
 def _raise_open_file_limit() -> None:

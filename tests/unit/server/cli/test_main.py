@@ -516,3 +516,18 @@ def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Pa
         process.send_signal(signal.SIGINT)
         stdout, stderr = process.communicate(timeout=120)
     assert (process.returncode, stdout, stderr) == (130, b"", b"")
+
+
+@pytest.mark.parametrize("arguments", [[], ["--dev"], ["init"], ["join", "CODE"], ["restore", "backup.age"]])
+@pytest.mark.parametrize(("notify_socket", "exit_code"), [("", 1), ("/run/missing", 78)])
+def test_no_node_starts_or_is_set_up_in_fips_mode(config, monkeypatch, capsys, arguments, notify_socket, exit_code):
+    def openssl_blake2b(string=b"", *, usedforsecurity=True):
+        """Has the signature of `hashlib.blake2b` in Red Hat's Python in FIPS mode."""
+        raise ValueError("unsupported")
+
+    monkeypatch.setattr("hashlib.blake2b", openssl_blake2b)
+    monkeypatch.setenv("NOTIFY_SOCKET", notify_socket)
+    assert server.main(arguments) == exit_code
+    assert "can't run in FIPS mode" in capsys.readouterr().err
+    assert list(config.parent.iterdir()) == [config]
+    assert server.main(["version"]) == 0
