@@ -67,10 +67,13 @@ class BackupFile(msgspec.Struct, frozen=True, order=True):
 class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Keeps the newest `keep` backups, and all backups that are younger than `keep_for`.
 
+    With `one_per_day`, only the last backup of each day counts and stays, so many backups on one day displace no
+    earlier day. Backups that are dated in the future then have an allowance of their own, and otherwise all stay.
     The backups of `previous_clusters` count as those of the current cluster.
     """
 
     keep: int
+    one_per_day: bool = False
     keep_for: timedelta = timedelta(0)
     previous_clusters: Collection[str] = ()
 
@@ -86,22 +89,33 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
         """Return the backups to delete, oldest first.
 
         The new backup stays even if the clock was wrong, and counts towards `keep` only once it is written. Backups
-        that are dated in the future don't count, and stay: the clock that is wrong may be this host's. Empty files
-        don't count either. Raises OSError.
+        that are dated in the future displace no other backup: the clock that is wrong may be this host's. Empty files
+        don't count. Raises OSError.
         """
-        surplus = sorted(
-            backup
-            for backup in backups
-            if backup != new_backup and self.covers(backup, new_backup) and not backup.is_dated_after(new_backup.made)
-        )
-        kept_count = 1 if is_written else 0
-        while surplus and kept_count < self.keep:
-            newest = surplus.pop()
-            if newest.has_content():
-                kept_count += 1
-        if not self.keep_for:
-            return surplus
-        return [backup for backup in surplus if new_backup.made - backup.made > self.keep_for]
+        covered = {backup for backup in backups if backup != new_backup and self.covers(backup, new_backup)}
+        future = {backup for backup in covered if backup.is_dated_after(new_backup.made)}
+        past = covered - future
+        if is_written:
+            past.add(new_backup)
+        surplus = self._select_surplus(past, new_backup)
+        if self.one_per_day:
+            surplus += self._select_surplus(future, new_backup)
+        if self.keep_for:
+            surplus = [backup for backup in surplus if new_backup.made - backup.made > self.keep_for]
+        return sorted(backup for backup in surplus if backup != new_backup)
+
+    def _select_surplus(self, backups: Iterable[BackupFile], new_backup: BackupFile) -> list[BackupFile]:
+        """Return the backups that don't count towards `keep`. Without `one_per_day`, recent empty files stay."""
+        kept: list[BackupFile] = []
+        surplus = []
+        for backup in sorted(backups, reverse=True):
+            repeats_day = self.one_per_day and bool(kept) and kept[-1].made.date() == backup.made.date()
+            has_content = backup == new_backup or backup.has_content()  # a dry run writes no file
+            if has_content and len(kept) < self.keep and not repeats_day:
+                kept.append(backup)
+            elif self.one_per_day or len(kept) >= self.keep:
+                surplus.append(backup)
+        return surplus
 
 
 def is_cluster_id(text: str) -> bool:

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from acme_manager.common.util.files import fsync_folder
 from acme_manager.server.services.backup.directory import (
+    UNKNOWN_CLUSTER,
     BackupFile,
+    RetentionPolicy,
     delete_unused_markers,
     list_abandoned_files,
     list_backups,
@@ -30,25 +32,14 @@ def _list_own_backups(folder: Path, cluster: str) -> list[BackupFile]:
     return [backup for backup in list_backups(folder) if backup.cluster == cluster and backup.is_made_by_server()]
 
 
-def delete_surplus_backups(newest: BackupFile, now: datetime, kept_days: int) -> None:
-    """Keep the last backup of each of the latest days that have backups, and delete the server's other backups.
-
-    Age does not count, so a wrong clock can't empty the folder, and many backups on one day displace no earlier day.
-    Backups that are dated in the future have an allowance of their own, because this host's clock may be wrong.
-    """
-    backups = _list_own_backups(newest.path.parent, newest.cluster)
-    kept_backups = {newest}
-    for is_in_future in (False, True):
-        last_by_day = {
-            backup.made.date(): backup
-            for backup in backups
-            if backup.is_dated_after(now) == is_in_future and backup.has_content()
-        }
-        kept_backups.update(sorted(last_by_day.values())[-kept_days:])
-    for backup in backups:
-        if backup not in kept_backups:
-            backup.path.unlink(missing_ok=True)
-    delete_unused_markers(newest.path.parent)
+def apply_retention(newest: BackupFile, kept_days: int) -> None:
+    """Delete the server's expired backups beside its newest backup. Age doesn't count, because clocks can be wrong."""
+    # The markers identify the server's own backups, even if their names have no cluster ID.
+    policy = RetentionPolicy(keep=kept_days, one_per_day=True, previous_clusters=(UNKNOWN_CLUSTER,))
+    folder = newest.path.parent
+    for backup in policy.select_expired(_list_own_backups(folder, newest.cluster), newest, is_written=True):
+        backup.path.unlink(missing_ok=True)
+    delete_unused_markers(folder)
 
 
 def prepare_local_folder(folder: Path) -> None:
@@ -85,7 +76,7 @@ def copy_to_mounted_folder(backup: BackupFile, folder: Path, now: datetime) -> B
         newest = BackupFile(backup.made, backup.cluster, folder / backup.path.name)
         _copy_atomically(backup.path, newest.path)
         newest.mark_as_made_by_server()
-    delete_surplus_backups(newest, now, KEPT_DAYS)
+    apply_retention(newest, KEPT_DAYS)
     return newest
 
 

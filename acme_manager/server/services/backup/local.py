@@ -125,5 +125,5 @@ class LocalBackups:
             detail=f"for {describe_recipients(config.backup.recipients)}",
         )
         await trio.to_thread.run_sync(backup.mark_as_made_by_server)
-        await trio.to_thread.run_sync(folders.delete_surplus_backups, backup, backup.made, kept_days)
+        await trio.to_thread.run_sync(folders.apply_retention, backup, kept_days)
         return backup

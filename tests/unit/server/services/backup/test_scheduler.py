@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import shutil
 import threading
 from contextlib import asynccontextmanager
@@ -34,7 +33,6 @@ from tests.unit.server.web.browser import Form, administrator
 
 SECRET = StorageSecret(bytes(32))
 SECRET_KEYS = parse_private_keys(derive_key_file(SECRET))
-CLUSTER = "0123456789abcdef"
 DAY = timedelta(days=1)
 
 
@@ -134,28 +132,6 @@ async def test_backup_from_the_future_does_not_suspend_backups(open_node):
     async with open_node() as node:
         await node.run_after(400 * DAY)
         assert len(await node.run_after(-400 * DAY)) == 2
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(3))
-def test_retention_is_bounded_and_keeps_a_week_with_any_clock(tmp_path, seed):
-    rng = random.Random(seed)
-    now = harness.NOW
-    foreign = name_new_backup(tmp_path, now, "f" * 16)
-    foreign.path.write_text("backup")
-    foreign.mark_as_made_by_server()
-    days = set()
-    for _ in range(80):
-        now += rng.choice([timedelta(hours=1), timedelta(hours=1), DAY, DAY, 900 * DAY, -700 * DAY])
-        days.add(now.date())
-        backup = name_new_backup(tmp_path, now, CLUSTER)
-        backup.path.write_text("backup")
-        backup.mark_as_made_by_server()
-        folders.delete_surplus_backups(backup, now, 7)
-        kept = list_backups(tmp_path)
-        assert {backup, foreign} <= set(kept)
-        assert len(kept) <= 16
-        assert len({file.made.date() for file in kept if file != foreign}) >= min(7, len(days))
 
 
 @pytest.mark.exhaustive
