@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Any
 
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.common.errors import InputRejected, InvalidRequest, IssuanceFailed
+from acme_manager.common.errors import InputRejected, InvalidRequest, IssuanceFailed, Unavailable
 from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import (
@@ -84,7 +84,7 @@ class CertificateAudit:
         """Record the revocation that the block requests from a CA. Raises Unavailable.
 
         `is_repeated` means that the certificate is known to be revoked. If the CA's response is lost, the entry waits
-        in the write-ahead record for the next attempt.
+        in the write-ahead record for the next attempt. A refusal leaves no entry there.
         """
         write_ahead = self.log.write_ahead
         if not write_ahead.is_claimed:
@@ -99,16 +99,29 @@ class CertificateAudit:
             entry = attrs.evolve(earlier, at=entry.at)
         write_ahead.revocations[entry.id] = entry
         self.report_unconfirmed_revocations()
-        await self.log.commit()
+        try:
+            await self.log.commit()
+        except Unavailable:  # the CA is not asked
+            self._withdraw_revocation(entry, earlier)
+            raise
         try:
             yield
         except (IssuanceFailed, InputRejected):
-            if earlier is None:
-                write_ahead.revocations.pop(entry.id, None)
+            self._withdraw_revocation(entry, earlier)
+            with suppress(Unavailable):  # the caller needs the refusal, and the log's worker repeats the write
+                await self.log.commit()  # noqa: ASYNC120 a cancellation may replace the refusal
             raise
         write_ahead.revocations.pop(entry.id, None)
         self._merge_or_record(entry)
         await self.log.commit()
+
+    def _withdraw_revocation(self, entry: AuditRecord, earlier: AuditRecord | None) -> None:
+        """Remove the waiting entry of an attempt that has had no effect. An earlier attempt's outcome stays unknown."""
+        revocations = self.log.write_ahead.revocations
+        if earlier is None:
+            revocations.pop(entry.id, None)
+        elif entry.id in revocations:
+            revocations[entry.id] = earlier
 
     def recover_confirmed_revocations(self) -> None:
         """Log the waiting entries of certificates that are known to be revoked, for which no retry will follow.

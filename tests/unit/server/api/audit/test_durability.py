@@ -11,13 +11,22 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.common.errors import OUTCOME_UNKNOWN_ADVICE, StorageUnavailable
+from acme_manager.common.errors import (
+    OUTCOME_UNKNOWN_ADVICE,
+    IssuanceFailed,
+    IssuerRateLimited,
+    IssuerUnavailable,
+    RevocationFailed,
+    StorageUnavailable,
+)
 from acme_manager.common.storage import keys
 from acme_manager.server.services.audit.change import AuditedChange
 from acme_manager.server.services.backup.restore_record import record_restore
+from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.audit.helpers import BODY, audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.services.harness import NOW, FixedClock
 from tests.unit.server.web.browser import administrator, owner
 
@@ -165,6 +174,39 @@ async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> No
         (entry,) = await entries(successor, f"?action=certificate.revoke&q={issued['serial']}")
         result = await (await successor.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
         assert (entry["actor"], result["unconfirmed_revocations"]) == ("token t-alice-", [])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("errors", "is_unconfirmed"),
+    [
+        ([IssuanceFailed("unauthorized")], False),
+        ([IssuerRateLimited("too many requests")], False),
+        ([RevocationFailed("an offline root has signed the certificate")], False),
+        ([IssuerUnavailable("no response")], True),
+        ([IssuerUnavailable("no response"), IssuanceFailed("unauthorized")], True),
+    ],
+)
+async def test_only_a_revocation_with_an_unknown_outcome_is_unconfirmed(errors, is_unconfirmed) -> None:
+    pending_errors = list(errors)
+
+    async def fail_revocation(step: str) -> None:
+        if step == "revoke":
+            raise pending_errors.pop(0)
+
+    async with open_api(ca=MemoryCa(fail_revocation)) as api:
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        for _ in errors:
+            await api.client.delete("/api/v1/certificate/test/a.example?revoke=true", headers=api.token())
+        assert pending_errors == []
+        assert bool((await api.harness.audit.verify_hash_chain()).unconfirmed_revocations) == is_unconfirmed
+
+
+async def test_refused_revocation_of_an_imported_certificate_is_not_unconfirmed() -> None:
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        await buyer.send("DELETE", "certificate/shop?revoke=true", 400)
+        assert (await buyer.admin.send("GET", "audit/verify"))["unconfirmed_revocations"] == []
 
 
 @pytest.mark.exhaustive
