@@ -150,12 +150,23 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
     }
     if not inputs.has_acme_client and (is_unexplained or underlying.code is ConditionCode.DUE):
         steps = underlying.steps or load_runbook_entries()["renewal needed"].steps
-        underlying = replace(underlying, steps=steps, remedy=ConditionRemedy.RENEW)
+        underlying = _advise_replacement(replace(underlying, steps=steps), inputs)
     expired = describe_expiry(inputs)
     sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
     if underlying.may_be_unused:
         return replace(underlying, code=ConditionCode.EXPIRED, sentence=f"{expired} {_UNUSED_SENTENCE}")
     return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
+
+
+def _advise_replacement(condition: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:
+    """Return a condition that a new version ends. Its own steps apply only if the server renews the certificate."""
+    if inputs.is_renewed_manually:
+        steps = load_runbook_entries()["manual renewal"].steps
+        return replace(condition, remedy=ConditionRemedy.NONE, steps=steps, runbook_key="manual renewal")
+    if inputs.has_acme_client:
+        steps = load_runbook_entries()["revoked at client"].steps
+        return replace(condition, remedy=ConditionRemedy.HOSTS, steps=steps, runbook_key="")
+    return replace(condition, remedy=ConditionRemedy.RENEW)
 
 
 def _combine_with_failure(problem: CertificateCondition, failure: CertificateCondition) -> CertificateCondition:
@@ -255,29 +266,30 @@ def _check_revoked_by_ca(inputs: ConditionInputs, now: datetime) -> CertificateC
         sentence = "The certificate was revoked, but is still the current version, for example after a restore."
     else:
         return None
-    return CertificateCondition(
+    condition = CertificateCondition(
         code=ConditionCode.REVOKED,
         severity=Severity.BAD,
         sentence=sentence,
-        remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
-        steps=load_runbook_entries()["revoked at client" if inputs.has_acme_client else "renewal needed"].steps,
+        steps=load_runbook_entries()["renewal needed"].steps,
         outage_at=revoked_at,
         is_outage=True,
     )
+    return _advise_replacement(condition, inputs)
 
 
 def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
     if not inputs.renewal.defect:
         return None
-    return CertificateCondition(
+    condition = CertificateCondition(
         code=ConditionCode.UNTRUSTED,
         severity=Severity.BAD,
         sentence=f"Clients reject the certificate, because {inputs.renewal.defect}.",
-        remedy=ConditionRemedy.HOSTS if inputs.has_acme_client else ConditionRemedy.RENEW,
+        remedy=ConditionRemedy.HOSTS,
         steps=load_runbook_entries()["untrusted"].steps,
         runbook_key="untrusted",
         is_outage=True,
     )
+    return condition if inputs.has_acme_client else _advise_replacement(condition, inputs)  # the steps cover clients
 
 
 def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
@@ -297,6 +309,7 @@ def _build_new_key_required_condition(
         remedy = ConditionRemedy.HOSTS
         runbook_key = "disclosed client key"
     elif inputs.is_renewed_manually:
+        remedy = ConditionRemedy.NONE
         runbook_key = "disclosed imported key"
     elif inputs.host_key:
         remedy = ConditionRemedy.CHANGE
@@ -513,14 +526,14 @@ def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> Certificat
     if inputs.validity is not None:
         return None
     sentence = "The certificate's stored record has no readable expiry date, so it is not renewed automatically."
-    return CertificateCondition(
+    condition = CertificateCondition(
         code=ConditionCode.UNKNOWN,
         severity=Severity.WARN,
         sentence=sentence,
-        remedy=ConditionRemedy.RENEW,
         steps=load_runbook_entries()["unknown expiry"].steps,
         runbook_key="unknown expiry",
     )
+    return _advise_replacement(condition, inputs)
 
 
 def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:

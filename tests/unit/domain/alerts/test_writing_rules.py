@@ -18,12 +18,13 @@ from acme_manager.domain.health.condition import (
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
+    ConditionRemedy,
     IssuanceAttempt,
     SettingsBlocker,
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
+from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 
 SETTING_NAME = re.compile(r"`|\w_\w|(?<!\S)--?[a-z]")
@@ -86,6 +87,23 @@ def test_condition_has_the_steps_of_the_entry_that_it_links_to(conditions):
 def test_leaked_key_that_a_renewal_cannot_replace_has_its_own_command(custody):
     condition = evaluate_condition(ConditionInputs(validity=VALIDITY, disclosed=True, **{custody: True}), ISSUED)
     assert condition.steps[0].command == "acme-manager certificate replace-key CERTIFICATE"
+
+
+@pytest.mark.parametrize("renewer", ["is_renewed_manually", "has_acme_client"])
+def test_certificate_that_the_server_cannot_renew_is_never_told_to_renew(renewer):
+    base = ConditionInputs(validity=VALIDITY, plan=PLAN, **{renewer: True})
+    for inputs in (
+        base,
+        replace(base, plan=None),
+        replace(base, validity=None, plan=None),
+        replace(base, renewal=RenewalState(defect="the certificate is revoked")),
+        replace(base, renewal=RenewalState(ari=AriRenewalWindow(start=ISSUED, end=ISSUED + DAY, revoked=True))),
+        *(replace(base, **{flag: True}) for flag in ("revoked", "disclosed", "has_revoked_serial")),
+    ):
+        for now in (ISSUED, PLAN.due, PLAN.end, VALIDITY.end):
+            condition = evaluate_condition(inputs, now)
+            assert condition.remedy is not ConditionRemedy.RENEW, condition
+            assert "acme-manager certificate renew" not in condition.advice, condition
 
 
 def test_raw_error_is_kept_whole_in_the_details(conditions):

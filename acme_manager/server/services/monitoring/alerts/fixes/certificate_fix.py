@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_caused_by_issuer
 from acme_manager.domain.alerts.problem import Blockage, Fix, FixStep, Problem
 from acme_manager.domain.alerts.visibility import Subject
-from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import (
     REQUESTED_RENEWAL_REASON_PREFIX,
@@ -34,7 +34,9 @@ from acme_manager.server.services.monitoring.alerts.system import SystemAlertCon
 _RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 _NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED, ConditionCode.UNRENEWABLE})
 _CODES_WITH_RENEWAL_ERROR = frozenset({ConditionCode.FAILING, ConditionCode.EXPIRED, *URGENT_REPLACEMENT_CODES})
-_IMPORT_CODES = frozenset({ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED})
+_IMPORT_CODES = frozenset(
+    {ConditionCode.MANUAL_RENEWAL, ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED}
+)
 # These conditions outrank UNRENEWABLE, and so don't say whether the settings allow a renewal.
 _REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED, ConditionCode.UNTRUSTED})
 _URGENT_STEPS = (FixStep.REPLACE_KEY, FixStep.IMPORT)  # useful even while no order can work
@@ -185,7 +187,8 @@ def _iter_certificate_steps(case: CertificateCase, *, is_repeatable: bool) -> It
     if has_failed_request or condition.remedy is ConditionRemedy.CHANGE:
         yield FixStep.EDIT
     if (
-        condition.remedy in _RETRYABLE_REMEDIES
+        case.about.permits(CertificateAction.RENEW)
+        and condition.remedy in _RETRYABLE_REMEDIES
         and condition.code not in _NOT_RETRYABLE_CODES
         and not condition.under_way
         and not _needs_new_csr(case)

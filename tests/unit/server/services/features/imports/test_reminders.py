@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
@@ -46,6 +47,17 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
 
         await buy(site.harness, "shop", 300)
         assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
+
+
+async def test_alert_of_a_revoked_import_advises_the_next_import():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        state = buyer.api.harness.state
+        renewal = state.get_renewal_state(state.certificates.get("alice/shop"))
+        state.publish_renewal_state("alice/shop", replace(renewal, defect="the certificate is revoked"))
+        [alert] = [alert for alert in await buyer.admin.send("GET", "alerts") if "shop" in alert["title"]]
+        assert alert["steps"][0]["command"].startswith("acme-manager certificate csr")
+        assert "renew" not in [action["name"] for action in alert["actions"]]
 
 
 async def test_expired_intermediate_is_named_until_a_new_chain_is_imported():
