@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.verification.listeners import TcpListener, find_main_process
-from acme_manager.agent.web_config.apache import read_apache_sites
+from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES, read_apache_sites
 from acme_manager.agent.web_config.certificates import read_site_leaves
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
@@ -138,7 +138,7 @@ def _read_haproxy(files: ConfigFiles, process: Path) -> ServerSites:
 
 _READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], ServerSites]] = {
     **dict.fromkeys(("nginx", "nginx-debug", "openresty"), _read_nginx),
-    **dict.fromkeys(("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker"), _read_apache),
+    **dict.fromkeys(APACHE_PROCESS_NAMES, _read_apache),
     "haproxy": _read_haproxy,
 }
 WEB_SERVER_PROGRAMS = frozenset(_READER_BY_PROGRAM)

@@ -27,6 +27,9 @@ from acme_manager.agent.web_config.model import (
     split_host_and_port,
 )
 
+APACHE_PROCESS_NAMES = ("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker")
+"""The names on Debian, on Red Hat, and on SUSE, which has one program for each multi-processing module."""
+
 _LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
 _CONTINUATION = re.compile(r"\\\r?\n")
 _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")

@@ -22,7 +22,6 @@ from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTP_PORT, Directive, list_arguments, split_host_and_port
-from acme_manager.common.installation.host_commands import find_executable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 
 _MODULES = ("proxy", "proxy_http", "rewrite")
@@ -62,9 +61,7 @@ def place_route(files: ConfigFiles, route: Route) -> RoutePlacement:
     else:
         placement = place_route_in_sites(files, route, sites, apache.index_sites, format_route)
     if placement.insertions:
-        placement.modules = apache.list_missing_modules(_MODULES)
-    if placement.modules and not find_executable("a2enmod"):
-        raise WebServerRefused(f"Apache has not loaded the modules {', '.join(placement.modules)}")
+        placement.modules = apache.list_modules_to_enable(_MODULES)
     return placement
 
 

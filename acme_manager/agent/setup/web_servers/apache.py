@@ -25,6 +25,7 @@ from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
 from acme_manager.agent.web_config.apache import (
+    APACHE_PROCESS_NAMES,
     find_inherited_name,
     list_server_names,
     list_tls_sites,
@@ -71,8 +72,16 @@ def read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
     main_file = _locate_main_file(files)
     script = files.read_text(folder / "envvars") if files.exists(folder / "envvars") else ""
     environ = dict(_EXPORTED_VARIABLE.findall(script.replace("$SUFFIX", "")))
+    defines = ["SSL"]
+    before = _ASSUME_SSL_MODULE
+    after = ""
+    generated = folder / "sysconfig.d"
+    if files.exists(generated / "loadmodule.conf"):  # SUSE's start_apache2 passes these files as options
+        defines.append("SYSCONFIG")
+        before += f"\nInclude {generated}/loadmodule.conf\nInclude {generated}/global.conf"
+        after = f"Include {generated}/include.conf"
     return read_apache_directives(
-        files, main_file, server_root=folder, defines=["SSL"], environ=environ, before=_ASSUME_SSL_MODULE
+        files, main_file, server_root=folder, defines=defines, environ=environ, before=before, after=after
     )
 
 
@@ -158,17 +167,31 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     for edit in edits:
         for path, replacement in editor.list_replacements(edit):
             replacements[path].append(replacement)
-    lacks_module = (edits or change.previous) and list_missing_modules(["ssl"])
-    modules = [_get_ssl_module_to_enable()] if lacks_module else []
+    modules = list_modules_to_enable(["ssl"]) if edits or change.previous else []
     return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), modules=modules)
 
 
-def list_missing_modules(names: Sequence[str]) -> Sequence[str]:
-    """Return the modules among these that Apache does not load. Raises HostCommandFailed."""
+def list_modules_to_enable(names: Sequence[str]) -> Sequence[str]:
+    """Return the modules among these that Apache does not load, for Debian's `a2enmod`.
+
+    Raises HostCommandFailed, and WebServerRefused if the user must enable the modules manually.
+    """
     # Red Hat's apachectl only starts and stops Apache.
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
     loaded = run_host_command([program, "-M"]).split()
-    return [name for name in names if f"{name}_module" not in loaded]
+    missing = [name for name in names if f"{name}_module" not in loaded]
+    if not missing:
+        return []
+    problem = "Apache has no TLS yet" if "ssl" in missing else f"Apache has not loaded the modules {', '.join(missing)}"
+    if find_executable("a2enflag"):  # SUSE's a2enmod takes one module, and with -q only queries
+        commands = [f"a2enmod {name}" for name in missing]
+        if "ssl" in missing:
+            commands.append("a2enflag SSL")
+        raise WebServerRefused(f"{problem}: run `{'; '.join(commands)}; systemctl restart apache2` as root")
+    if not find_executable("a2enmod"):
+        remedy = "install mod_ssl" if "ssl" in missing else "add their `LoadModule` lines"
+        raise WebServerRefused(f"{problem}: {remedy}, and restart httpd")
+    return missing
 
 
 class _VirtualHostEditor(msgspec.Struct, frozen=True):
@@ -280,26 +303,16 @@ def _hides_any_name(aliases: Iterable[str], names: Sequence[str]) -> bool:
     return any(fnmatchcase(name, alias) for alias in aliases if _is_pattern(alias) for name in names)
 
 
-def _get_ssl_module_to_enable() -> str:
-    """Return the name of the TLS module for `a2enmod`. Raises WebServerRefused if the user must enable it manually."""
-    if find_executable("a2enflag"):
-        commands = "a2enmod ssl; a2enflag SSL; systemctl restart apache2"
-        raise WebServerRefused(f"Apache has no TLS yet: run `{commands}` as root")
-    if not find_executable("a2enmod"):
-        raise WebServerRefused("Apache has no TLS yet: install mod_ssl, and restart httpd")
-    return "ssl"
-
-
 WEB_SERVER = WebServerDriver(
     kind=APACHE,
     program="apachectl",
-    process_names=["apache2", "httpd"],
+    process_names=APACHE_PROCESS_NAMES,
     test_command=CONFIG_TEST_COMMANDS["apache"],
     reload_command=["apachectl", "graceful"],
     locate_main_file=lambda: _locate_main_file(ConfigFiles()),
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
-    helper_programs=["a2enmod", "a2dismod"],
+    helper_programs=["a2enmod", "a2dismod", "start_apache2"],
     shares_ports=True,
 )

@@ -13,6 +13,8 @@ from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy,
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import list_arguments
 from acme_manager.common.installation.host_commands import find_executable
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.cluster.server_identity import ServerIdentity
@@ -252,6 +254,57 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     site.write_text(f"{default}<VirtualHost *:80>\nServerName a\n</VirtualHost>\n")
     applied(plan(apache, ["a"], files))
     assert (site.read_text().count(":443"), others[0] in site.read_text()) == (1, False)
+
+
+@pytest.mark.parametrize("name", ["httpd-prefork", "httpd-worker", "httpd-event"])
+def test_apache_is_found_under_the_process_names_of_suse(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setattr(change, "_read_process_name", lambda process: name)
+    assert apache.WEB_SERVER.is_running
+    assert not nginx.WEB_SERVER.is_running
+
+
+def test_apache_on_suse_has_the_modules_and_includes_of_its_sysconfig_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path / "absent")
+    monkeypatch.setattr(apache, "_DEBIAN_SERVER_ROOT", tmp_path)
+    (tmp_path / "sysconfig.d").mkdir()
+    texts = {
+        "httpd.conf": "<IfDefine !SYSCONFIG>\nServerName default.test\n</IfDefine>\n",
+        "sysconfig.d/loadmodule.conf": "LoadModule rewrite_module mod_rewrite.so\n",
+        "sysconfig.d/global.conf": "ServerName host.test\n",
+        "sysconfig.d/include.conf": f"Include {tmp_path}/local.conf\n",
+        "local.conf": "<IfModule mod_rewrite.c>\nRewriteEngine on\n</IfModule>\n",
+    }
+    for name, text in texts.items():
+        (tmp_path / name).write_text(text)
+    directives, _ = apache.read_configuration(ConfigFiles())
+    assert list(list_arguments(directives, "servername")) == ["host.test"]
+    assert list(list_arguments(directives, "rewriteengine")) == ["on"]
+
+
+@pytest.mark.parametrize(
+    ("programs", "modules", "advice"),
+    [
+        ({"a2enmod", "a2enflag"}, ["ssl"], "`a2enmod ssl; a2enflag SSL; systemctl restart apache2`"),
+        (
+            {"a2enmod", "a2enflag"},
+            ["proxy", "proxy_http", "rewrite"],
+            "`a2enmod proxy; a2enmod proxy_http; systemctl restart apache2`",
+        ),
+        (set(), ["ssl"], "install mod_ssl"),
+        (set(), ["proxy", "rewrite"], "the modules proxy: add their `LoadModule` lines"),
+    ],
+    ids=["suse-tls", "suse-route", "red-hat-tls", "red-hat-route"],
+)
+def test_only_debians_a2enmod_enables_missing_modules(
+    monkeypatch: pytest.MonkeyPatch, programs: set[str], modules: list[str], advice: str
+) -> None:
+    monkeypatch.setattr(apache, "run_host_command", lambda command: "Loaded Modules:\n rewrite_module (shared)\n")
+    monkeypatch.setattr(apache, "find_executable", lambda name: name if name in programs else None)
+    assert apache.list_modules_to_enable(["rewrite"]) == []
+    with pytest.raises(WebServerRefused, match=advice):
+        apache.list_modules_to_enable(modules)
 
 
 @pytest.mark.parametrize("service", ["apache2", "httpd"])
