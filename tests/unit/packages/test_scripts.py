@@ -3,37 +3,47 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from scripts.packages.builder import PROGRAMS, Program, replace_placeholders
+from scripts.packages.builder import AGENT, PROGRAMS, SERVER, Program, render_template_folder, replace_placeholders
 
 PACKAGES = Path(__file__).parents[3] / "config/packages"
 HOME = "files/program/usr/lib/@PACKAGE@"
+SELINUX_SCRIPT = PACKAGES / "rpm/program/usr/lib/@PACKAGE@/set-up-selinux"
 STUBS = ("systemctl", "systemd-sysusers", "chown", "semodule", "restorecon")
 
 
-def run(script: str, program: Program, root: Path, *arguments: str) -> list[str]:
-    """Run a script on a host whose files are in `root`. Returns the calls of programs that would change the system."""
+def run(script: str, program: Program, root: Path, *arguments: str, failing: str = "", status: int = 0) -> list[str]:
+    """Run a script on a host whose files are in `root`. Returns the calls of programs that would change the system.
+
+    Calls whose arguments match the shell pattern `failing` fail. The script must exit with `status`.
+    """
     stubs, log = root / "stubs", root / "log"
     stubs.mkdir(exist_ok=True)
+    failure = f'case "$*" in {failing}) exit 1; esac\n' if failing else ""
     for name in STUBS:
-        (stubs / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{log}\n')
+        (stubs / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{log}\n{failure}')
         (stubs / name).chmod(0o755)
     log.write_text("")
     text = replace_placeholders(script, program.words)
-    for folder in ("/etc/", "/usr/lib/", "/usr/bin/", "/run/"):
+    for folder in ("/etc/", "/usr/lib/", "/usr/bin/", "/usr/share/", "/var/lib/", "/run/"):
         text = text.replace(folder, f"{root}{folder}")
     environ = {"PATH": f"{stubs}:{os.environ['PATH']}"}
-    subprocess.run(["sh", "-c", text, "script", *arguments], env=environ, check=True)
-    return log.read_text().splitlines()
+    assert subprocess.run(["sh", "-c", text, "script", *arguments], env=environ, check=False).returncode == status
+    return log.read_text().replace(str(root), "").splitlines()
 
 
-def of_rpm(section: str) -> str:
-    """Return one script of our RPMs."""
-    spec = (PACKAGES / "rpm/program/package.spec").read_text()
+def of_rpm(section: str, program: Program = AGENT) -> str:
+    """Return one script of a program's RPM."""
+    spec = re.sub(
+        r'(?s)%if "@PACKAGE@" == "([\w-]+)"\n(.*?)%endif\n',
+        lambda block: block[2] if block[1] == program.package else "",
+        (PACKAGES / "rpm/program/package.spec").read_text(),
+    )
     return spec.partition(f"\n%{section}\n")[2].partition("\n%")[0]
 
 
@@ -90,7 +100,7 @@ def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tm
     (tmp_path / "run/systemd/system").mkdir(parents=True)
     home = tmp_path / "usr/lib" / program.package
     home.mkdir(parents=True)
-    for name in ("set-up", "compile"):
+    for name in ("set-up", "set-up-selinux", "compile"):
         (home / name).write_text("#!/bin/sh\n")
         (home / name).chmod(0o755)
     trigger = "transfiletriggerin -- /usr/lib/@PACKAGE@/lib/python3/site-packages"
@@ -107,3 +117,77 @@ def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tm
     for suffix in (".service", "-relay.socket", "-relay-public.socket"):
         assert f"systemctl disable --now acme-manager-client{suffix}" in removal
     assert "systemctl stop acme-manager-client-relay.service" in removal
+
+
+@pytest.fixture
+def selinux_host(tmp_path: Path) -> Path:
+    """A host with SELinux and the policy modules of both RPMs."""
+    for folder in ("etc/selinux", "var/lib"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "etc/selinux/config").touch()
+    for program in PROGRAMS:
+        render_template_folder(PACKAGES / "rpm" / program.package, tmp_path, program.words)
+    return tmp_path
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.role)
+@pytest.mark.parametrize("installed_versions", ["1", "2"], ids=["installation", "upgrade"])
+def test_an_rpm_sets_up_selinux_before_any_unit_starts(
+    program: Program, installed_versions: str, tmp_path: Path
+) -> None:
+    render_template_folder(PACKAGES / "rpm/program", tmp_path, program.words)
+    home = tmp_path / "usr/lib" / program.package
+    (home / "set-up").symlink_to("/bin/true")
+    (home / "set-up-selinux").write_text("#!/bin/sh\nsemodule; exit 1\n")  # keeps the shipped file's mode
+    assert run(of_rpm("post", program), program, tmp_path, installed_versions)[0] == "semodule"
+
+
+def test_selinux_modules_are_installed_before_the_files_are_relabeled(selinux_host: Path) -> None:
+    assert run(SELINUX_SCRIPT.read_text(), SERVER, selinux_host) == [
+        "semodule --priority=200 --install=/usr/share/acme-manager-server/acme-manager-server.cil",
+        "restorecon -R /usr/lib/acme-manager-server/bin",
+    ]
+    assert run(SELINUX_SCRIPT.read_text(), AGENT, selinux_host) == [
+        "semodule --priority=200 --install=/usr/share/acme-manager-client/acme-manager-client.cil"
+        " --install=/usr/share/acme-manager-client/acme-manager-client-relay.cil",
+        "restorecon -R /usr/lib/acme-manager-client/bin",
+        "restorecon -R /var/lib/acme-manager-client",
+    ]
+    assert (selinux_host / "var/lib/acme-manager-client").stat().st_mode & 0o777 == 0o755
+
+
+def test_a_rejected_port_rule_leaves_the_labels(selinux_host: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(SELINUX_SCRIPT.read_text(), AGENT, selinux_host, failing="*relay.cil*", status=1)[1:] == [
+        "semodule --priority=200 --install=/usr/share/acme-manager-client/acme-manager-client.cil",
+        "restorecon -R /usr/lib/acme-manager-client/bin",
+        "restorecon -R /var/lib/acme-manager-client",
+    ]
+    assert "setsebool -P httpd_can_network_connect on" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.role)
+def test_rejected_labels_are_reported(program: Program, selinux_host: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    run(SELINUX_SCRIPT.read_text(), program, selinux_host, failing="*.cil", status=1)
+    assert f"restart {program.unit}.service" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.role)
+def test_a_host_without_selinux_gets_no_module(program: Program, tmp_path: Path) -> None:
+    assert run(SELINUX_SCRIPT.read_text(), program, tmp_path) == []
+    assert run(of_rpm("postun", program), program, tmp_path, "0") == []
+
+
+def test_removal_keeps_only_the_module_that_labels_remaining_certificates(selinux_host: Path) -> None:
+    def list_removed_modules(program: Program, remaining_versions: str) -> list[str]:
+        calls = run(of_rpm("postun", program), program, selinux_host, remaining_versions)
+        return [call.removeprefix("semodule --priority=200 --remove=") for call in calls]
+
+    certificate = selinux_host / "var/lib/acme-manager-client/site.crt"
+    certificate.parent.mkdir()
+    certificate.touch()
+    assert list_removed_modules(SERVER, "1") == list_removed_modules(AGENT, "1") == []
+    assert list_removed_modules(SERVER, "0") == ["acme-manager-server"]
+    assert list_removed_modules(AGENT, "0") == ["acme-manager-client-relay"]
+    certificate.unlink()
+    assert list_removed_modules(AGENT, "0") == ["acme-manager-client-relay", "acme-manager-client"]
+    assert not certificate.parent.exists()

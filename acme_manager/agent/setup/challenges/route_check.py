@@ -33,7 +33,8 @@ _MAX_BODY_BYTES = 4096
 _GATEWAY_ERRORS = {HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
 _RELAY_ADVICE = (
     f"See `journalctl -u {RELAY_SERVICE}`. If that log is empty on a host with SELinux, run "
-    "`setsebool -P httpd_can_network_connect on`, or `setsebool -P haproxy_connect_any on` for HAProxy"
+    "`/usr/lib/acme-manager-client/set-up-selinux` from the agent's RPM, which allows web servers to connect to the "
+    "relay. Without the RPM, follow the section SELinux of the manual's page Download and install"
 )
 
 

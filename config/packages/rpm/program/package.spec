@@ -1,5 +1,6 @@
 Requires: (/usr/bin/python3.14 or /usr/bin/python3.13 or /usr/bin/python3.12 or /usr/bin/python3.11), glibc >= 2.28, systemd
 Recommends: ca-certificates
+OrderWithRequires: policycoreutils, selinux-policy-targeted
 %if "@PACKAGE@" == "acme-manager-server"
 Recommends: acme-manager-client-packages, acme-manager-lego
 Suggests: acme-manager-openbao
@@ -11,6 +12,7 @@ Suggests: acme-manager-openbao
 
 %post
 /usr/lib/@PACKAGE@/set-up "$([ "$1" != 1 ] || echo new)"
+/usr/lib/@PACKAGE@/set-up-selinux || :
 [ "$1" != 1 ] || systemctl preset @UNIT@.service >/dev/null 2>&1 || :
 %if "@PACKAGE@" == "acme-manager-client"
 for socket in @UNIT@-relay.socket @UNIT@-relay-public.socket; do
@@ -18,10 +20,6 @@ for socket in @UNIT@-relay.socket @UNIT@-relay-public.socket; do
         systemctl enable --now $socket >/dev/null 2>&1 || :
     fi
 done
-if [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
-    semodule --priority=200 --install=/usr/share/@PACKAGE@/@PACKAGE@.cil || :
-    restorecon -R /var/lib/@PACKAGE@ 2>/dev/null || :
-fi
 %endif
 
 %posttrans
@@ -50,9 +48,11 @@ fi
 
 %postun
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
+if [ "$1" = 0 ] && [ -e /etc/selinux/config ] && command -v semodule >/dev/null; then
 %if "@PACKAGE@" == "acme-manager-client"
-# Certificates stay, as services may be using them.
-if [ "$1" = 0 ] && [ ! -e /var/lib/@PACKAGE@ ] && command -v semodule >/dev/null; then
+    semodule --priority=200 --remove=@PACKAGE@-relay 2>/dev/null || :
+    # Certificates stay and keep their label, as services may be using them.
+    rmdir /var/lib/@PACKAGE@ 2>/dev/null || [ ! -e /var/lib/@PACKAGE@ ] || exit 0
+%endif
     semodule --priority=200 --remove=@PACKAGE@ 2>/dev/null || :
 fi
-%endif
