@@ -32,6 +32,7 @@ from acme_manager.agent.files.permissions import (
     read_file_permissions,
 )
 from acme_manager.domain.certificates.chain import PemBundle
+from acme_manager.domain.private_ca.exported_trust import ExportedTrust
 
 _log = structlog.get_logger(__name__)
 
@@ -43,10 +44,12 @@ _FILE_NAMES = {
     CertificateFileFormat.JKS: "keystore.jks",
     CertificateFileFormat.DER: "cert.der",
 }
-_ROOTS_FILE_NAME = "ca.pem"
+_CAS_FILE_NAME = "ca.pem"
 _CRL_FILE_NAME = "crl.pem"
+# No intermediates: FreeRADIUS with `check_all_crl`, as earlier releases set it up, would refuse their clients.
 _ROOTS_AND_CRL_FILE_NAME = "ca-and-crl.pem"
-TRUST_FILE_NAMES = (_ROOTS_FILE_NAME, _CRL_FILE_NAME, _ROOTS_AND_CRL_FILE_NAME)
+_CAS_AND_CRL_FILE_NAME = "ca-chain-and-crl.pem"
+TRUST_FILE_NAMES = (_CAS_FILE_NAME, _CRL_FILE_NAME, _ROOTS_AND_CRL_FILE_NAME, _CAS_AND_CRL_FILE_NAME)
 _RECORD_FILE_NAME = ".acme-manager-export.json"
 _FOLDER_MODE = 0o755
 _ENTER_BY_ALL = 0o111
@@ -119,19 +122,20 @@ def require_usable_trust_folder(path: Path) -> None:
             )
 
 
-def write_trust_export(export: TrustExport, roots_pem: str, crls_pem: str) -> bool:
+def write_trust_export(export: TrustExport, trust: ExportedTrust) -> bool:
     """Bring the folder up to date, and return True if that change needs a reload. Raises InstallRefused and OSError."""
     contents = {
-        _CRL_FILE_NAME: crls_pem.encode(),
-        _ROOTS_FILE_NAME: roots_pem.encode(),
-        _ROOTS_AND_CRL_FILE_NAME: (roots_pem + crls_pem).encode(),
+        _CRL_FILE_NAME: trust.crls.encode(),
+        _CAS_FILE_NAME: (trust.roots + trust.intermediates).encode(),
+        _ROOTS_AND_CRL_FILE_NAME: (trust.roots + trust.crls).encode(),
+        _CAS_AND_CRL_FILE_NAME: (trust.roots + trust.intermediates + trust.crls_of_trusted_cas).encode(),
     }
     with _open_folder(export.folder, create=True) as folder:
         _require_no_foreign_files(folder, export.folder, contents)
         changed = {name: content for name, content in contents.items() if not _has_public_file(folder, name, content)}
         if not changed:
             return False
-        needs_reload = _ROOTS_FILE_NAME in changed or not export.rereads_crls
+        needs_reload = _CAS_FILE_NAME in changed or not export.rereads_crls
         record = _read_record(folder)
         record = replace(record, files=record.files.union(contents), needs_reload=record.needs_reload or needs_reload)
         _write_record(folder, record)

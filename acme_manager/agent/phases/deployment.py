@@ -184,11 +184,12 @@ class ServiceDeployer:
         """Update the services' roots and CRLs, and return the keys of the exports whose files are current."""
         written = set()
         certificate_dir = self._context.common.certificate_dir
+        now = self._context.clock.now()
         for export in self._context.config.trust_exports:
             assert certificate_dir is not None
             with self._recording_write_error(export.key):
-                roots, crls = await trio.to_thread.run_sync(read_installed_trust, certificate_dir, export.issuer)
-                write = partial(write_trust_export, export, roots, crls)
+                trust = await trio.to_thread.run_sync(read_installed_trust, certificate_dir, export.issuer, now)
+                write = partial(write_trust_export, export, trust)
                 has_changed = await run_folder_io_in_thread(export.folder, write, timeout=_FOLDER_TIMEOUT_SECONDS)
                 await self._schedule_pending_reload(export.key, export, has_changed=has_changed)
                 written.add(export.key)

@@ -13,11 +13,12 @@ from acme_manager.domain.private_ca.retired_root import RetiredRoot
 
 @attrs.frozen(kw_only=True)
 class OfferedTrust:
-    """The roots and CRLs in PEM, and the retired roots, which servers of earlier releases don't list."""
+    """The roots and CRLs in PEM. Servers of earlier releases list neither retired roots nor intermediates."""
 
     roots_pem: str
     crl_bundle: str
     retired_roots: Sequence[RetiredRoot] = ()
+    intermediates_pem: str | None = None
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> OfferedTrust:
@@ -29,4 +30,9 @@ class OfferedTrust:
             )
             for root in document.get("retired_roots", ())
         ]
-        return cls(roots_pem=str(document["roots"]), crl_bundle=str(document["revoked"]), retired_roots=retired_roots)
+        return cls(
+            roots_pem=str(document["roots"]),
+            crl_bundle=str(document["revoked"]),
+            retired_roots=retired_roots,
+            intermediates_pem=str(document["intermediates"]) if "intermediates" in document else None,
+        )

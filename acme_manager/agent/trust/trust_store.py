@@ -1,7 +1,8 @@
 """Keeps the trust files of private CAs up to date: `ISSUER/CA.pem` (root certificates) and `ISSUER/CA.crl` (CRLs).
 
 A file that would make services refuse valid clients, or accept revoked ones, is never installed. `ISSUER/CA.retired`
-has the fingerprints of the roots that were ever retired.
+has the fingerprints of the roots that were ever retired. `ISSUER/CA.intermediates` has the intermediate CAs for the
+folders of `trust_exports`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ import attrs
 import structlog
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.config.model import TrustExport, trust_files_identity
 from acme_manager.agent.context import RunContext
@@ -36,7 +36,9 @@ from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.facts import ManualStep
 from acme_manager.domain.hosts.host_report import MAX_CRLS
 from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
+from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
+from acme_manager.domain.private_ca.exported_trust import ExportedTrust, build_exported_trust
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 
@@ -45,6 +47,7 @@ _FILE_MODE = 0o644
 _ROOTS_FILE = "CA.pem"
 _CRL_FILE = "CA.crl"
 _RETIRED_ROOTS_FILE = "CA.retired"
+_INTERMEDIATES_FILE = "CA.intermediates"
 
 
 @attrs.define(eq=False)
@@ -92,13 +95,16 @@ class TrustFileUpdater:
         return tuple(attrs.evolve(crl, update_failed=crl.issuer in self._failed_issuers) for crl in crls)
 
 
-def read_installed_trust(certificate_dir: Path, issuer: str) -> tuple[str, str]:
-    """Return an issuer's installed roots and CRLs as PEM. Blocks. Raises InstallRefused and OSError."""
-    roots = _parse_root_certificates(read_text_or_empty(certificate_dir / issuer / _ROOTS_FILE))
-    crls = _read_crls(certificate_dir / issuer / _CRL_FILE)
+def read_installed_trust(certificate_dir: Path, issuer: str, now: datetime) -> ExportedTrust:
+    """Return an issuer's installed CA certificates and CRLs. Blocks. Raises InstallRefused and OSError."""
+    folder = certificate_dir / issuer
+    roots = _parse_certificates(read_text_or_empty(folder / _ROOTS_FILE))
+    crls = _read_crls(folder / _CRL_FILE)
     if not (roots and crls):
         raise InstallRefused(f"the agent has not received the roots and CRLs of '{issuer}'")
-    return "".join(root.public_bytes(Encoding.PEM).decode() for root in roots), "".join(crl.pem for crl in crls)
+    intermediates_file = folder / _INTERMEDIATES_FILE
+    intermediates = _parse_certificates(read_text_or_empty(intermediates_file)) if intermediates_file.exists() else None
+    return build_exported_trust(roots, intermediates, crls, now)
 
 
 async def find_most_urgent_crls(certificate_dir: Path | None) -> Sequence[InstalledCrl]:
@@ -133,11 +139,11 @@ def format_crl_expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped
 async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: str) -> Sequence[str]:
     """Install the usable roots and CRLs of an issuer, and return why any others were not installed."""
     offer = await context.server_client.fetch_roots_and_crls(issuer)
-    offered_roots = _parse_root_certificates(offer.roots_pem)
+    offered_roots = _parse_certificates(offer.roots_pem)
     installed_pem = await trio.to_thread.run_sync(read_text_or_empty, folder / _ROOTS_FILE)
     if "PRIVATE KEY-----" in installed_pem:
         return [f"{folder / _ROOTS_FILE} contains a private key, so it was not overwritten: move the file elsewhere"]
-    installed_roots = _parse_root_certificates(installed_pem)
+    installed_roots = _parse_certificates(installed_pem)
     root_selection = select_roots(
         issuer,
         offered=offered_roots,
@@ -165,11 +171,23 @@ async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: 
             "Import the root certificate into the issuer's PKI engine"
         )
     elif root_selection.roots:
-        files[folder / _ROOTS_FILE] = "".join(root.public_bytes(Encoding.PEM).decode() for root in root_selection.roots)
+        files[folder / _ROOTS_FILE] = "".join(map(certificate_to_pem, root_selection.roots))
     if selection.crls:
         files[folder / _CRL_FILE] = "".join(crl.pem for crl in selection.crls)
     await _install_trust_files(context, issuer, files)
+    if offered_roots and offer.intermediates_pem is not None:
+        await _store_intermediates(context, folder, offer.intermediates_pem, keep_stored=root_selection.has_lost_root)
     return problems
+
+
+async def _store_intermediates(context: RunContext, folder: Path, offered_pem: str, *, keep_stored: bool) -> None:
+    """Store the server's intermediates. Only exports use this file, so no command is scheduled. Raises OSError."""
+    path = folder / _INTERMEDIATES_FILE
+    stored_pem = await trio.to_thread.run_sync(read_text_or_empty, path)
+    kept = _parse_certificates(stored_pem) if keep_stored else ()
+    pem = "".join(map(certificate_to_pem, dict.fromkeys([*kept, *_parse_certificates(offered_pem)])))
+    changed = await trio.to_thread.run_sync(_select_changed_files, {path: pem})
+    await trio.to_thread.run_sync(_write_world_readable_files, changed, context.common.certificate_dir_perm)
 
 
 async def _remember_retired_roots(context: RunContext, folder: Path, retired_roots: Sequence[RetiredRoot]) -> set[str]:
@@ -201,7 +219,7 @@ async def _install_trust_files(context: RunContext, issuer: str, files: Mapping[
     _log.info("trust files installed", issuer=issuer, files=", ".join(path.name for path in changed))
 
 
-def _parse_root_certificates(pem: str) -> Sequence[x509.Certificate]:
+def _parse_certificates(pem: str) -> Sequence[x509.Certificate]:
     """Return the certificates of a PEM text; none if any part of it is damaged."""
     try:
         certificates = x509.load_pem_x509_certificates(pem.encode())
@@ -220,7 +238,7 @@ async def load_trust_store(certificate_dir: Path | None) -> TrustStore:
 def read_trusted_roots(certificate_dir: Path | None) -> Sequence[x509.Certificate]:
     """Return the system's roots, and the roots that the agent has installed. Blocks."""
     files = certificate_dir.glob(f"*/{_ROOTS_FILE}") if certificate_dir else ()
-    installed = [root for file in files for root in _parse_root_certificates(read_text_or_empty(file))]
+    installed = [root for file in files for root in _parse_certificates(read_text_or_empty(file))]
     return [*installed, *read_system_roots()]
 
 

@@ -96,12 +96,14 @@ class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The trust bundle of a private CA, in PEM: its root certificates (`roots`) and its CRLs (`revoked`).
 
     The CRLs expire after 14 days, so fetch them daily. `retired_roots` are the roots that must not be trusted again,
-    even if a server that was restored from a backup offers them.
+    even if a server that was restored from a backup offers them. `intermediates` are the unrevoked CA certificates
+    below the roots, which a service needs to verify a client that sends no chain.
     """
 
     roots: str
     revoked: str  # one CRL for each CA certificate
     retired_roots: tuple[RetiredRoot, ...] = ()
+    intermediates: str = ""
 
 
 @attrs.define

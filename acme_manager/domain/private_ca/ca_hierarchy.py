@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, cast
 
@@ -12,9 +12,14 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import SignatureAlgorithmOID
 
-from acme_manager.domain.certificates.client_validation import is_issued_by
+from acme_manager.domain.certificates.client_validation import DefectKind, TrustStore, is_issued_by, validate_as_client
 from acme_manager.domain.certificates.keys import encode_public_key_info
+from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
+
+_SHA1_SIGNATURES = frozenset({SignatureAlgorithmOID.RSA_WITH_SHA1, SignatureAlgorithmOID.ECDSA_WITH_SHA1})
+_REVOKED_OR_UNTRUSTED = frozenset({DefectKind.REVOKED, DefectKind.CA_REVOKED, DefectKind.UNTRUSTED})
 
 
 class SignedCrl(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +101,20 @@ def is_crl_signed_by(crl: x509.CertificateRevocationList, ca: x509.Certificate) 
         return False
 
 
+def select_crls_of_cas(bundle: str, cas: Sequence[x509.Certificate]) -> list[BundledCrl]:
+    """Return the CRLs in a PEM text that these CAs have signed.
+
+    A SHA-1 signature can't be verified here, so the CA's name decides: without that CRL, services refuse all clients.
+    """
+    subjects = {ca.subject for ca in cas}
+    return [
+        crl
+        for crl in extract_crls(bundle)
+        if any(is_crl_signed_by(crl.parsed, ca) for ca in cas)
+        or (crl.parsed.issuer in subjects and crl.parsed.signature_algorithm_oid in _SHA1_SIGNATURES)
+    ]
+
+
 def read_revoked_serials(
     crls: Iterable[str], cas: Collection[x509.Certificate]
 ) -> dict[x509.Certificate, frozenset[int]]:
@@ -121,3 +140,20 @@ def find_root_certificates(certificate: x509.Certificate, cas: Iterable[x509.Cer
         ancestors |= parents
         children.extend(parents)
     return {ca for ca in ancestors if ca.issuer == ca.subject}
+
+
+def list_trusted_intermediates(
+    cas: Sequence[x509.Certificate], trust: TrustStore, now: datetime
+) -> list[x509.Certificate]:
+    """Return the unrevoked intermediates below the trusted roots, in the same order on every node.
+
+    Expired intermediates stay, because each change restarts services. A root's cross-signed certificate is left out,
+    because it would only make paths longer.
+    """
+    root_names = {root.subject for root in trust.roots}
+    intermediates = []
+    for ca in set(cas):
+        verdict = validate_as_client([ca, *cas], now, trust=trust)
+        if ca.subject not in root_names and not verdict.describe_defects(_REVOKED_OR_UNTRUSTED):
+            intermediates.append(ca)
+    return sorted(intermediates, key=lambda ca: (ca.not_valid_before_utc, ca.signature))

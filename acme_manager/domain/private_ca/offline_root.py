@@ -14,13 +14,12 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.x509.oid import SignatureAlgorithmOID
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.client_validation import is_self_issued
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.domain.private_ca.builtin import list_ca_certificates
-from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by
+from acme_manager.domain.private_ca.ca_hierarchy import is_crl_signed_by, select_crls_of_cas
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, extract_crls
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -30,7 +29,6 @@ E = TypeVar("E", bound=x509.ExtensionType)
 _MIN_RSA_BITS = 2048
 _MAX_SERIALS_IN_MESSAGE = 50
 _MAX_BUNDLE_BYTES = MAX_SECRET_BYTES - 2 * KIB  # as a JSON string; the record has further fields
-_SHA1_SIGNATURES = frozenset({SignatureAlgorithmOID.RSA_WITH_SHA1, SignatureAlgorithmOID.ECDSA_WITH_SHA1})
 _OTHER_ROOT_ADVICE = "use another root, or let the built-in CA generate a root, and have clients trust both roots"
 _STRICT_CLIENTS = "Python 3.13 and later with default settings, and `openssl verify -x509_strict`"
 
@@ -71,20 +69,6 @@ def require_known_crl_signers(signed: str, cas: Sequence[x509.Certificate]) -> N
             "with SHA-256. For the built-in CA, import the first CRL together with the root and the intermediate. For "
             "your own PKI engine, first add its issuer to config.yml, and import the CA's certificate into the engine"
         )
-
-
-def select_crls_of_cas(bundle: str, cas: Sequence[x509.Certificate]) -> list[BundledCrl]:
-    """Return the stored CRLs that these CAs have signed. Earlier releases also stored the CRLs of unrelated CAs.
-
-    A SHA-1 signature can't be verified here, so the CA's name decides: without that CRL, services refuse all clients.
-    """
-    subjects = {ca.subject for ca in cas}
-    return [
-        crl
-        for crl in extract_crls(bundle)
-        if any(is_crl_signed_by(crl.parsed, ca) for ca in cas)
-        or (crl.parsed.issuer in subjects and crl.parsed.signature_algorithm_oid in _SHA1_SIGNATURES)
-    ]
 
 
 def check_dropped_revocations(

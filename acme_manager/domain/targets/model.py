@@ -90,7 +90,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     scope_variables: tuple[str, ...] = ()
 
     # For the group `trust`.
-    rereads_crls: bool = False  # the service notices a new CRL file, so only new roots need the hook
+    rereads_crls: bool = False  # the service notices a new CRL file, so only new CAs need the hook
 
     # For the group `download`.
     guides: tuple[Guide, ...] = ()

@@ -49,7 +49,7 @@ async def list_issuers() -> Response:
 async def show_trust_bundle(name: str) -> Response:
     """Get the trust bundle of a private CA.
 
-    Returns the root certificates and the CRLs, in PEM, of an issuer of the type `vault-pki`.
+    Returns the root certificates, the intermediates and the CRLs, in PEM, of an issuer of the type `vault-pki`.
     """
     return json_response(await current_services().features.private_cas.get_trust_bundle(name))
 

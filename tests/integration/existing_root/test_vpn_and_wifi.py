@@ -68,13 +68,15 @@ def install_trust_files(machine: Machine, target: str) -> str:
 
 
 def add_new_clients(machine: Machine, *names: str) -> None:
-    machine.run(f"acme-manager token create --owner staff --scope create,read --issuer {ISSUER} -o staff.token")
+    """Issue client certificates. A client whose name starts with `bare` sends no chain."""
     for name in names:
         machine.run(f"""
             export ACME_MANAGER_TOKEN=$(cat staff.token)
             acme-manager certificate request {name} --issuer {ISSUER}
             acme-manager certificate download {name}
         """)
+        if name.startswith("bare"):
+            machine.run(f"openssl x509 -in {name}.crt -out leaf.pem; mv leaf.pem {name}.crt")
         office.write_profiles(machine, name)
 
 
@@ -85,14 +87,47 @@ def expect_clients(machine: Machine, expected: Mapping[str, str]) -> None:
             assert result == expected_result, f"{connect.__name__}, {name}: {result}"
 
 
-def wait_until_refused(machine: Machine, name: str) -> None:
-    """Start the agent's periodic run, until both services refuse a client. The test restarts no service."""
+def wait_for_result(machine: Machine, name: str, expected: str) -> None:
+    """Start the agent's periodic run, until a client gets a result from both services. The test restarts no service."""
     for connect in (office.connect_to_vpn, office.connect_to_wifi):
         deadline = time.monotonic() + SETTLE_TIMEOUT_SECONDS
-        while (result := connect(machine, name)) != REVOKED:
+        while (result := connect(machine, name)) != expected:
             assert time.monotonic() < deadline, f"{connect.__name__}: {result}\n{machine.run('journalctl -n 40')}"
             machine.run("systemctl kill --kill-who=main --signal=USR1 acme-manager-client")
             time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def wait_for_ca_certificates(machine: Machine, count: int) -> None:
+    """Have the server load an import, and start the agent's run until both services have the CA certificates."""
+    machine.run("systemctl reload acme-manager")
+    machine.wait_for(f"""
+        systemctl kill --kill-who=main --signal=USR1 acme-manager-client
+        test "$(cat /etc/ssl/acme-manager/*/ca.pem | grep -c 'BEGIN CERTIFICATE')" = {2 * count}
+    """)
+
+
+def replace_intermediate(machine: Machine, expected: Mapping[str, str]) -> None:
+    """Add a second intermediate, which changes nothing for clients. Then revoke the first intermediate."""
+    signing = next(block.text for block in blocks(MANUAL) if "easyrsa import-req" in block.text)
+    machine.run(f"""
+        cd easy-rsa
+        {read_inline_command("ca-request ca.csr")}
+        {signing.replace("acme-manager", "second")}
+        {read_inline_command("ca-signed signed.pem")}
+    """)
+    wait_for_ca_certificates(machine, 3)
+    for name in ("bare-valid", "bare-leaver"):
+        wait_for_result(machine, name, expected[name])
+
+    machine.run("cd easy-rsa; ./easyrsa revoke acme-manager; ./easyrsa gen-crl")
+    machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-signed root.crl')}")
+    wait_for_ca_certificates(machine, 2)
+    add_new_clients(machine, "bare-next")
+    wait_for_result(machine, "bare-next", ADMITTED)
+    for connect in (office.connect_to_vpn, office.connect_to_wifi):
+        assert connect(machine, "old-valid") == ADMITTED
+        assert "unable to get local issuer certificate" in connect(machine, "bare-valid")
+        assert re.search("certificate revoked|unable to get certificate CRL", connect(machine, "new-valid"))
 
 
 async def test_old_and_new_clients_connect_until_they_are_revoked(tmp_path: Path) -> None:
@@ -109,16 +144,20 @@ async def test_old_and_new_clients_connect_until_they_are_revoked(tmp_path: Path
         start_server(machine)
         async with closing_check.at_exit(partial(read_api, machine)):
             use_existing_root(machine)
-            add_new_clients(machine, "new-valid", "new-leaver")
+            machine.run(f"acme-manager token create --owner staff --scope create,read --issuer {ISSUER} -o staff.token")
+            add_new_clients(machine, "new-valid", "bare-valid", "bare-leaver")
             office.configure_openvpn(machine, install_trust_files(machine, "openvpn"))
             office.configure_freeradius(machine, install_trust_files(machine, "freeradius"))
-            expected |= {"new-valid": ADMITTED, "new-leaver": ADMITTED}
+            expected |= dict.fromkeys(("new-valid", "bare-valid", "bare-leaver"), ADMITTED)
             expect_clients(machine, expected)
 
-            machine.run("acme-manager certificate revoke new-leaver --yes")
-            wait_until_refused(machine, "new-leaver")
+            machine.run("acme-manager certificate revoke bare-leaver --yes")
+            wait_for_result(machine, "bare-leaver", REVOKED)
 
             machine.run(f"cd easy-rsa; ./easyrsa revoke old-leaver; {read_inline_command('easyrsa gen-crl')}")
             machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-signed root.crl')}")
-            wait_until_refused(machine, "old-leaver")
-            expect_clients(machine, expected | {"new-leaver": REVOKED, "old-leaver": REVOKED})
+            wait_for_result(machine, "old-leaver", REVOKED)
+            expected |= {"bare-leaver": REVOKED, "old-leaver": REVOKED}
+            expect_clients(machine, expected)
+
+            replace_intermediate(machine, expected)

@@ -77,6 +77,7 @@ class Server:
     discovery_report: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     retired_roots: tuple[RetiredRoot, ...] = ()
+    intermediates: str | None = None
     renewal_due: bool = False
     node_urls: None = None
     list_version: str = ""
@@ -145,7 +146,9 @@ class Server:
         if self.away:
             raise ServerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
         roots, crls = self.trust_bundle
-        return OfferedTrust(roots_pem=roots, crl_bundle=crls, retired_roots=self.retired_roots)
+        return OfferedTrust(
+            roots_pem=roots, crl_bundle=crls, retired_roots=self.retired_roots, intermediates_pem=self.intermediates
+        )
 
     async def report_discovered_certificates(self, document: Mapping[str, Any]) -> None:
         self.discovery_report = document

@@ -27,6 +27,7 @@ from acme_manager.agent.trust.trust_store import read_installed_trust
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.targets.model import fill_template
 
 
@@ -86,7 +87,7 @@ class TrustTargetPlan:
         for name in TRUST_FILE_NAMES:
             yield f"  {export.folder / name}"
         occasion = "Whenever" if export == self.existing else "Now and whenever"
-        cause = "the roots change" if export.rereads_crls else "the files change"
+        cause = "the CA certificates change" if export.rereads_crls else "the files change"
         if export.post_cmd_run:
             yield f"{occasion} {cause}, the agent runs: {export.post_cmd_run}"
         else:
@@ -138,8 +139,8 @@ def deploy_trust_export(host: HostEnroller, export: TrustExport, *, force_hook: 
         problems.insert(0, "\nThe agent also reported these problems on this host:")
     if error:
         return TargetResult(lines=[f"  The deployment failed: {error}", *problems], is_complete=False)
-    roots_pem, _ = read_installed_trust(host.places.get_certificate_dir(), export.issuer)
-    roots = x509.load_pem_x509_certificates(roots_pem.encode())
+    trust = read_installed_trust(host.places.get_certificate_dir(), export.issuer, SystemClock().now())
+    roots = x509.load_pem_x509_certificates(trust.roots.encode())
     lines = [
         f"  {export.name}: installed in {export.folder}",
         *(f"  Root: {root.subject.rfc4514_string()}" for root in roots),

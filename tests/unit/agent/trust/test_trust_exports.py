@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
@@ -14,6 +15,7 @@ from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.verification.last_check import read_last_checks
 from acme_manager.common.errors import ConfigInvalid
 from tests.fakes.crl_ca import CrlCa
+from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -64,11 +66,51 @@ async def test_service_is_reloaded_only_for_changes_that_it_does_not_notice(host
         assert (await host.run()).exit_code == OK
     roots, crls = host.server.trust_bundle
     files = {file.name: file.read_text() for file in folder.glob("*.pem")}
-    assert files == {"ca.pem": roots, "crl.pem": crls, "ca-and-crl.pem": roots + crls}
+    assert files == {
+        "ca.pem": roots,
+        "crl.pem": crls,
+        "ca-and-crl.pem": roots + crls,
+        "ca-chain-and-crl.pem": roots + crls,
+    }
     assert (count_reloads(host), read_status(host)) == (reloads, "installed")
     publish(host, [ca, CrlCa()], [1, 2])
     await host.run()
     assert count_reloads(host) == reloads + 1
+
+
+@pytest.mark.exhaustive
+async def test_service_gets_the_intermediates_of_its_roots(host, folder):
+    root = make_ca("Root")
+    first = make_ca("First", root).certificate
+    second = make_ca("Second", root, start=first.not_valid_before_utc + timedelta(days=1)).certificate
+    unrelated = make_ca("Unrelated", make_ca("Other root")).certificate
+    crl = root.sign_crl()
+    host.server.trust_bundle = to_pem(root.certificate), crl
+    configure(host, folder, "openvpn")
+    for offered, expected, reloads in (
+        (to_pem(first, unrelated), [first], 1),
+        (None, [first], 1),  # from a node of an earlier release
+        (to_pem(first, second), [first, second], 2),
+        (to_pem(second), [second], 3),
+    ):
+        host.server.intermediates = offered
+        assert (await host.run()).exit_code == OK
+        assert (folder / "ca.pem").read_text() == to_pem(root.certificate, *expected)
+        assert (folder / "ca-chain-and-crl.pem").read_text() == to_pem(root.certificate, *expected) + crl
+        assert (folder / "ca-and-crl.pem").read_text() == to_pem(root.certificate) + crl
+        assert count_reloads(host) == reloads
+
+
+@pytest.mark.parametrize("is_still_offered", [False, True])
+async def test_freeradius_gets_neither_a_revoked_intermediate_nor_its_crl(host, folder, is_still_offered):
+    root = make_ca("Root")
+    revoked = make_ca("Revoked", root)
+    root_crl = root.sign_crl(revoked.certificate.serial_number)
+    host.server.trust_bundle = to_pem(root.certificate), root_crl + revoked.sign_crl()
+    host.server.intermediates = to_pem(revoked.certificate) if is_still_offered else ""
+    configure(host, folder, "freeradius")
+    assert (await host.run()).exit_code == OK
+    assert (folder / "ca-chain-and-crl.pem").read_text() == to_pem(root.certificate) + root_crl
 
 
 async def test_agent_with_a_revoked_token_still_installs_new_crls(host, ca, folder):

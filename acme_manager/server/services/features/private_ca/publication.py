@@ -28,6 +28,7 @@ from acme_manager.domain.private_ca.ca_hierarchy import (
     PrivateCaAuthority,
     SignedCrl,
     certificate_to_pem,
+    list_trusted_intermediates,
     read_revoked_serials,
 )
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
@@ -192,17 +193,17 @@ class CaPublicationReader:
         cas = [ca.certificate for ca in authorities]
         offline_crls = await self._records.list_offline_root_crls(cas)
         pems = [*offline_crls, *(crl.pem for crl in merged.values())]
+        offline_revocations = read_revoked_serials(offline_crls, cas)
+        trust_store = _build_trust_store(authorities, offline_revocations)
+        intermediates = list_trusted_intermediates(cas, trust_store, self._clock.now())
         trust = TrustBundle(
             roots="".join(roots),
             revoked="".join(f"{pem}\n" for pem in pems),
             retired_roots=await self._list_retired_roots(authorities),
+            intermediates="".join(map(certificate_to_pem, intermediates)),
         )
-        offline_revocations = read_revoked_serials(offline_crls, cas)
         return PublishedCaState(
-            authorities=authorities,
-            trust=trust,
-            trust_store=_build_trust_store(authorities, offline_revocations),
-            offline_revocations=offline_revocations,
+            authorities=authorities, trust=trust, trust_store=trust_store, offline_revocations=offline_revocations
         )
 
     async def _list_retired_roots(self, authorities: Sequence[PrivateCaAuthority]) -> tuple[RetiredRoot, ...]:

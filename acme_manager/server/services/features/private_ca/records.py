@@ -16,8 +16,12 @@ from acme_manager.common.errors import Conflict, StaleVersion, Unavailable
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
-from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem, find_root_certificates, is_crl_signed_by
-from acme_manager.domain.private_ca.offline_root import select_crls_of_cas
+from acme_manager.domain.private_ca.ca_hierarchy import (
+    certificate_to_pem,
+    find_root_certificates,
+    is_crl_signed_by,
+    select_crls_of_cas,
+)
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.features.private_ca.declarations import (
@@ -158,7 +162,10 @@ class PrivateCaRecords:
         await self._built_in_ca.edit("", partial(replace_bundle, expected, bundle))
 
     async def list_offline_root_crls(self, cas: Sequence[x509.Certificate]) -> list[str]:
-        """Return the CRLs (PEM) that `storage ca-signed` has imported for these CAs, unless their root is retired."""
+        """Return the CRLs (PEM) that `storage ca-signed` has imported for these CAs, unless their root is retired.
+
+        Earlier releases also stored the CRLs of unrelated CAs.
+        """
         record = await self._built_in_ca.stored.read_or_skip("")
         bundle = record.pem if record else ""
         crls = select_crls_of_cas(bundle, cas)

@@ -14,7 +14,7 @@ from acme_manager.common.errors import InvalidRequest, NotLeader, StorageUnavail
 from acme_manager.common.portable.existing_root import OPENSSL_DATABASE_COMMANDS
 from acme_manager.domain.certificates.keys import read_private_key
 from acme_manager.domain.private_ca.builtin import prepare_intermediate_csr
-from acme_manager.domain.private_ca.offline_root import select_crls_of_cas
+from acme_manager.domain.private_ca.ca_hierarchy import select_crls_of_cas
 from acme_manager.server.services.features.private_ca.builtin_ca import check_offline_root_crl_expiry
 from acme_manager.server.services.features.private_ca.offline_changes import (
     import_from_offline_root,
@@ -27,10 +27,10 @@ from tests.unit.domain.private_ca.external_root import build_root_crl, new_root
 from tests.unit.server.services.harness import NOW, MovableClock, open_harness
 
 
-def make_engine_with_offline_root(root: x509.Certificate) -> AsyncMock:
+def make_engine_without_keys(*cas: x509.Certificate) -> AsyncMock:
     responses = {
-        "issuers": {"key_info": {"root": {"is_default": False}}},
-        "issuer/root/json": {"certificate": to_pem(root)},
+        "issuers": {"key_info": {str(number): {"is_default": False} for number in range(len(cas))}},
+        **{f"issuer/{number}/json": {"certificate": to_pem(ca)} for number, ca in enumerate(cas)},
     }
     engine = AsyncMock()
     engine.send_request.side_effect = lambda _method, path: responses.get(path, {})
@@ -42,7 +42,7 @@ async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
     clock, (root, key) = MovableClock(), new_root()
     async with open_harness(clock=clock) as harness:
         base = harness.base
-        engines = [make_engine_with_offline_root(root)]
+        engines = [make_engine_without_keys(root)]
         expired_unrelated_crl = CrlCa().crl(NOW - timedelta(days=100))
         await PrivateCaRecords(base.collections).replace_builtin_bundle("", expired_unrelated_crl + to_pem(root))
         await import_from_offline_root(base.storage, base.certificate_prefix, build_root_crl(root, key, NOW), NOW)
@@ -126,13 +126,32 @@ async def test_crl_of_an_unknown_ca_is_refused(dry_run: bool) -> None:
 async def test_engine_publishes_only_the_stored_crls_of_its_own_cas() -> None:
     root = make_ca("Root")
     own_crl = root.sign_crl(1)
-    engine = make_engine_with_offline_root(root.certificate)
+    engine = make_engine_without_keys(root.certificate)
     async with open_harness() as harness:
         records = PrivateCaRecords(harness.base.collections)
         unrelated_crls = make_ca("Other").sign_crl() + make_ca("Root").sign_crl()
         await records.replace_builtin_bundle("", unrelated_crls + own_crl)
         published = await CaPublicationReader(engine, records, harness.base.clock, built_in=False).read()
         assert published.trust.revoked == own_crl
+
+
+async def test_trust_bundle_has_only_the_unrevoked_intermediates_of_its_roots() -> None:
+    root = make_ca("Root")
+    other_root = make_ca("Other root")
+    valid = make_ca("Valid", root)
+    revoked = make_ca("Revoked", root)
+    left_out = [
+        revoked,
+        make_ca("Below revoked", revoked),
+        make_ca("Below unknown", make_ca("Unknown root")),
+        make_ca("Root", other_root, key=root.key),
+    ]
+    engine = make_engine_without_keys(*(ca.certificate for ca in (root, other_root, valid, *left_out)))
+    async with open_harness() as harness:
+        records = PrivateCaRecords(harness.base.collections)
+        await records.replace_builtin_bundle("", root.sign_crl(revoked.certificate.serial_number))
+        published = await CaPublicationReader(engine, records, harness.base.clock, built_in=False).read()
+        assert published.trust.intermediates == to_pem(valid.certificate)
 
 
 async def test_stored_sha1_crl_of_a_known_ca_stays_in_use(tmp_path) -> None:
