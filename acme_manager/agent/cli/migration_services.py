@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import count
 
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.setup_target import apply_target_plan
 from acme_manager.agent.config.services import list_local_services
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.agent_files import HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser
@@ -18,12 +18,12 @@ from acme_manager.agent.setup.new_host import HostEnrollment
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
+from acme_manager.agent.setup.targets.mail import MAIL_TARGET_ID
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.domain.targets.catalogue import require_target
 
-_MAIL = "mail"
 _FILES = "files"  # also for containers, whose own target would restart them before they mount the new folder
 _EXPORTS_FOLDER = "etc/ssl/acme-manager"
 _SINGLE_MAIL_SERVICE_ANSWERS = {
@@ -47,10 +47,15 @@ def set_up_services(
         plan = _plan_service(host, enrollment, name, users)
         with record_changes_for_undo(host.places.undo_records, replace(record, own=list(map(str, plan.own_files)))):
             result = apply_target_plan(plan, host.places, interruption)
-        steps = [] if name == _MAIL else list(_list_manual_steps(host.places, candidate, users, plan))
         lines += [f"{name}:", *result.lines]
+        if name == MAIL_TARGET_ID and result.is_complete:
+            continue
+        remaining = take_inventory(host.places).candidates
+        shared_programs = _list_shared_mail_programs(candidate, remaining, plan)
+        manual_users = [user for user in users if name != MAIL_TARGET_ID or user.service in shared_programs]
+        steps = list(_list_manual_steps(candidate, remaining, manual_users, plan))
         if steps or not result.is_complete:
-            notes += plan.describe_service_settings()
+            notes += plan.describe_service_settings(skipped_programs=shared_programs)
             lines += steps
             is_complete = False
     return TargetResult(lines=lines, notes=notes, is_complete=is_complete)
@@ -61,7 +66,7 @@ def _group_users(candidate: Candidate) -> Mapping[str, Sequence[FileUser]]:
     groups: dict[str, list[FileUser]] = {}
     for user in candidate.users:
         if user.target:
-            name = _MAIL if user.target == _MAIL else re.sub(r"[^\w-]", "_", user.service)
+            name = MAIL_TARGET_ID if user.target == MAIL_TARGET_ID else re.sub(r"[^\w-]", "_", user.service)
             groups.setdefault(name, []).append(user)
     return groups or {_FILES: []}
 
@@ -79,20 +84,28 @@ def _plan_service(
     answers = {"folder": folder}
     if folder not in identities and len({user.service for user in users}) == 1:
         answers |= _SINGLE_MAIL_SERVICE_ANSWERS.get(users[0].service, {})
-    target = require_target(_MAIL if name == _MAIL else _FILES)
+    target = require_target(MAIL_TARGET_ID if name == MAIL_TARGET_ID else _FILES)
     dialogue = TargetDialogue(target=target, prompter=SettingPrompter(), flag_values=answers, asks_questions=False)
     return plan_local_target(
         TargetRequest(target=target, dialogue=dialogue, host=host, enrollment=enrollment, entry=entry)
     )
 
 
+def _list_shared_mail_programs(
+    candidate: Candidate, remaining: Sequence[Candidate], plan: LocalTargetPlan
+) -> Collection[str]:
+    """Return the mail programs that also serve another certificate, which the catalogue's lines would displace."""
+    users = (user for other in remaining if set(other.names) != set(candidate.names) for user in other.users)
+    return {*plan.competitors, *(user.service for user in users if user.target == MAIL_TARGET_ID)}
+
+
 def _list_manual_steps(
-    places: AgentInstallation, candidate: Candidate, users: Sequence[FileUser], plan: LocalTargetPlan
+    candidate: Candidate, remaining: Sequence[Candidate], users: Sequence[FileUser], plan: LocalTargetPlan
 ) -> Iterator[str]:
-    """Yield the remaining steps for a service that the catalogue does not know."""
-    remaining = [other for other in take_inventory(places).candidates if set(other.names) & set(candidate.names)]
+    """Yield the remaining steps for the users of a certificate that get no lines from the catalogue."""
+    unswitched = [other for other in remaining if set(other.names) & set(candidate.names)]
     for user in users:
-        if any(user in other.users for other in remaining):
+        if any(user in other.users for other in unswitched):
             yield f"Point {user} to fullchain.pem and privkey.pem in {plan.key}."
     if not plan.settings.post_cmd_run:
         yield "Set the command that reloads the service after a renewal, and the user who reads the files:"

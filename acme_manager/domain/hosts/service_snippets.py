@@ -94,3 +94,4 @@ class SetupStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     text: str
     where: str = ""
+    program: str = ""  # that the lines configure, if a host may use only some of a target's programs

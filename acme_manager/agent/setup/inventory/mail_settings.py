@@ -6,13 +6,14 @@ The lines that setup prints for these services override the old certificate's li
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text
 
 _CONTINUATION = re.compile(r"\n\s*[ \t](?=\S)")
 _POSTFIX_SEPARATE_FILE = re.compile(r"(smtpd?)_tls_(?:ec|d)?(?:cert|key)_file")
+_DOVECOT_TLS_SECTION = "ssl_server"
 _DOVECOT_INCLUDE = re.compile(r"!include(?:_try)?\s+(\S+)")
 
 
@@ -57,11 +58,19 @@ def _read_dovecot_files(main_file: Path) -> Mapping[Path, str]:
     for file, line in read_lines(main_file):
         statement = line.partition(" #")[0].strip()
         if statement.endswith("{"):
-            sections.append(statement)
+            sections.append(statement.removesuffix("{").strip())
         elif statement == "}":
             del sections[-1:]
         else:
-            settings[*sections, statement.partition("=")[0].strip()] = file, statement
+            settings[_identify_dovecot_setting(sections, statement.partition("=")[0].strip())] = file, statement
     for file, statement in settings.values():
         texts[file] += f"{statement}\n"
     return texts
+
+
+def _identify_dovecot_setting(sections: Sequence[str], name: str) -> tuple[str, ...]:
+    """Return a setting's sections and name. In Dovecot 2.4, `ssl_server { cert_file }` is `ssl_server_cert_file`."""
+    if sections and sections[-1] == _DOVECOT_TLS_SECTION:
+        prefix = f"{_DOVECOT_TLS_SECTION}_"
+        return *sections[:-1], prefix + name.removeprefix(prefix)
+    return *sections, name

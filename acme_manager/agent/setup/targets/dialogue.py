@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from os.path import expanduser
 from pathlib import Path
@@ -14,6 +14,7 @@ from acme_manager.common.cli.prompts import SettingPrompter, parse_flag_value, p
 from acme_manager.common.config.flag_types import Flag
 from acme_manager.common.errors import make_flag_error
 from acme_manager.common.util.files import read_single_value_file
+from acme_manager.domain.hosts.service_snippets import SetupStep
 from acme_manager.domain.targets.catalogue import load_targets
 from acme_manager.domain.targets.model import Question, Target, TargetGroup, fill_template, list_placeholders
 
@@ -147,9 +148,9 @@ def describe_setting(name: str, old: str, new: str, *, is_secret: bool = False) 
     return f"    {name}: {old_text}" if old == new else f"{CHANGE_MARK}{name}: {old_text} -> {new_text}"
 
 
-def describe_steps(target: Target, values: Mapping[str, str]) -> Iterator[str]:
+def describe_steps(steps: Iterable[SetupStep], values: Mapping[str, str]) -> Iterator[str]:
     """Yield the lines that the user has to add to a service's configuration."""
-    for step in target.steps:
+    for step in steps:
         yield f"\n{step.where}:"
         yield indent(fill_template(step.text, values), "    ")
 

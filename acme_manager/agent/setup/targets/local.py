@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
@@ -32,6 +32,12 @@ from acme_manager.agent.setup.targets.dialogue import describe_setting, describe
 from acme_manager.agent.setup.targets.local_existing import PASSWORD_QUESTION, get_short_name
 from acme_manager.agent.setup.targets.local_owners import read_key_owner, require_owner_matches_unit
 from acme_manager.agent.setup.targets.local_questions import CONTAINER_ENGINES, ask_for_service
+from acme_manager.agent.setup.targets.mail import (
+    MAIL_TARGET_ID,
+    describe_competing_services,
+    find_competing_services,
+    select_mail_programs,
+)
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult
@@ -53,6 +59,7 @@ class LocalTargetPlan:
     settings: ServiceSettings
     wait_seconds: float
     drop_in: Path | None
+    competitors: Mapping[str, LocalService]  # by mail program: the service that gives the program another certificate
 
     @property
     def key(self) -> str:
@@ -62,7 +69,12 @@ class LocalTargetPlan:
     @property
     def summary(self) -> Sequence[str]:
         """The changes, and the lines that the service needs."""
-        return [*self._describe_answers(), *self._describe_deployment(), *self.describe_service_settings()]
+        return [
+            *self._describe_answers(),
+            *self._describe_deployment(),
+            *self.describe_service_settings(skipped_programs=self.competitors),
+            *(describe_competing_services(self.competitors, self.request.enrollment) if self._has_steps else ()),
+        ]
 
     @property
     def own_files(self) -> Sequence[Path]:
@@ -106,6 +118,11 @@ class LocalTargetPlan:
             return True
         return self.settings.post_cmd_run not in {self.existing.hook, correct_outdated_hook(self.existing.hook)}
 
+    @property
+    def _has_steps(self) -> bool:
+        """Whether the service's own configuration may have to change."""
+        return self.request.is_install or self.request.dialogue.has_changed("folder", PASSWORD_QUESTION)
+
     def _save_settings(self) -> None:
         path = self.request.host.places.config
         if self.settings.format_password not in {"", DEFAULT_JKS_PASSWORD}:
@@ -138,17 +155,19 @@ class LocalTargetPlan:
         if self.drop_in:
             yield f"{self.drop_in} will let the agent's sandboxed service write the folder."
 
-    def describe_service_settings(self) -> Iterator[str]:
+    def describe_service_settings(self, *, skipped_programs: Collection[str]) -> Iterator[str]:
         """Yield the lines that the user has to add to the service's configuration."""
         dialogue = self.request.dialogue
         if PASSWORD_QUESTION in dialogue.current and dialogue.has_changed(PASSWORD_QUESTION):
             yield "Put the new password into the service's configuration first, or the service can't open the keystore."
-        if not (self.request.is_install or dialogue.has_changed("folder", PASSWORD_QUESTION)):
+        if not self._has_steps:
             return
         values = dict(dialogue.answers)
         if self.settings.format_password != DEFAULT_JKS_PASSWORD:
             values[PASSWORD_QUESTION] = "YOUR_PASSWORD"
-        yield from describe_steps(self.request.target, values)
+        programs = set(select_mail_programs(self.settings)).difference(skipped_programs)
+        steps = [step for step in self.request.target.steps if not step.program or step.program in programs]
+        yield from describe_steps(steps, values)
 
 
 def deploy_and_verify(
@@ -214,8 +233,14 @@ def plan_local_target(request: TargetRequest) -> LocalTargetPlan:
         drop_in = plan_sandbox_drop_in(places, settings.folder)
         if not (existing or settings.folder.exists()):  # so the service can't be configured yet
             wait_seconds = RELOAD_WAIT_SECONDS
+    others = [other for other in services if other != existing and other.identity != request.entry.identity]
     plan = LocalTargetPlan(
-        request=request, existing=existing, settings=settings, wait_seconds=wait_seconds, drop_in=drop_in
+        request=request,
+        existing=existing,
+        settings=settings,
+        wait_seconds=wait_seconds,
+        drop_in=drop_in,
+        competitors=find_competing_services(settings, others) if request.target.id == MAIL_TARGET_ID else {},
     )
     plan.render_config()  # fails if the file's YAML style prevents the edit
     return plan

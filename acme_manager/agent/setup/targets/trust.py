@@ -50,7 +50,7 @@ class TrustTargetPlan:
     def summary(self) -> Sequence[str]:
         """The changes, the lines that the service needs, and whom the service will admit."""
         target = self.dialogue.target
-        steps = describe_steps(target, self.dialogue.answers)
+        steps = describe_steps(target.steps, self.dialogue.answers)
         return [*self._describe_changes(), *steps, f"\n{target.note}", target.limitations]
 
     @property

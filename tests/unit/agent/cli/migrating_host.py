@@ -175,7 +175,8 @@ class MigratingHost:
         return AgentRunResult()
 
     def _verify_service(self, _host, folder, settings, *_, **_options) -> TargetResult:
-        is_served = not settings.check or folder in (self.root / "etc/postfix/main.cf").read_text()
+        main_cf = self.root / "etc/postfix/main.cf"
+        is_served = not settings.check or (main_cf.exists() and f"{folder}/" in main_cf.read_text())
         return TargetResult(lines=[], is_complete=is_served)
 
     def _replace_programs(self, monkeypatch: pytest.MonkeyPatch) -> None:

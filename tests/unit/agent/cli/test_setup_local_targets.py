@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -158,6 +159,30 @@ def test_printed_postfix_commands_weaken_no_setting(setup: Setup, tmp_path, sett
     query = [postconf, "-h", "inet_protocols", "smtpd_tls_security_level", "smtpd_tls_chain_files"]
     values = subprocess.check_output(query, env=environment, text=True, timeout=60).splitlines()
     assert values == ["ipv4", level, f"{tmp_path}/tls/privkey.pem, {tmp_path}/tls/fullchain.pem"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("other_service", "check", "configured", "shared"),
+    [
+        ("check: localhost:443", "none", ["Postfix", "Dovecot"], []),
+        ("check: localhost:25/smtp", "localhost:993", ["Dovecot"], []),
+        ("check: localhost:143/imap", "localhost:25/smtp localhost:993", ["Postfix"], ["Dovecot"]),
+        ("post_cmd_run: systemctl reload postfix dovecot", "none", [], ["Postfix and Dovecot"]),
+    ],
+)
+def test_mail_lines_displace_no_other_certificate(setup: Setup, tmp_path, other_service, check, configured, shared):
+    config = AgentInstallation(tmp_path).config
+    config.parent.mkdir(parents=True)
+    config.write_text(
+        f"common:\n  certificate_dir: {tmp_path}/certificates\n  cmd_enabled: true\n"
+        f"certificate:\n  - install: first\n    exports:\n      - folder: {tmp_path}/first\n        {other_service}\n"
+    )
+    code, output = setup("--target=mail", "--reload-command=none", f"--check={check}", "--dry-run")
+    assert code == 0, output
+    assert [program for program in ("Postfix", "Dovecot") if f"For {program}" in output] == configured
+    assert re.findall(r"is already set up for (.*?)\.", output) == shared
+    assert ("acme-manager certificate update alice/first --add-domain a.test" in output) == bool(shared)
 
 
 @pytest.mark.exhaustive

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import re
 import shutil
 import signal
 from datetime import UTC, datetime
@@ -212,6 +213,31 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     host.expect_migrated(*NAMES)
     (export,) = host.places.load_config(pull_only=True).certificates_by_identity["le/b.test"].exports
     assert export.post_cmd_run == "postfix reload"
+
+
+@pytest.mark.exhaustive
+def test_postfix_and_dovecot_get_only_the_lines_for_their_own_certificates(empty_host):
+    host = empty_host
+    configure_postfix(host, host.add_lineage("smtp.test"))
+    write(host.root, {"etc/dovecot/dovecot.conf": f"ssl_cert = <{host.add_lineage('imap.test')}\n"})
+    assert host.migrate() == 3
+    entries = host.places.load_config(pull_only=True).certificates_by_identity
+    for setting, name in (("smtpd_tls_chain_files = ", "smtp.test"), ("ssl_key = <", "imap.test")):
+        (export,) = entries[f"le/{name}"].exports
+        assert re.findall(f"{setting}(.*)/privkey.pem", host.output) == [str(export.folder)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("selected_names", [("a.test", "b.test"), ("b.test",)])
+def test_mail_program_with_two_certificates_gets_no_lines_for_all_names(empty_host, selected_names):
+    host = empty_host
+    default, by_name = host.add_lineage("a.test"), host.add_lineage("b.test")
+    settings = f"ssl_cert = <{default}\nlocal_name b.test {{\n  ssl_cert = <{by_name}\n}}\n"
+    write(host.root, {"etc/dovecot/dovecot.conf": settings})
+    host.server.order_states = dict.fromkeys({"a.test"}.difference(selected_names), OrderState.FAILED)
+    assert host.migrate() == 3
+    assert "ssl_cert = <" not in host.output
+    assert host.output.count("Point dovecot") == len(selected_names)
 
 
 @pytest.mark.exhaustive

@@ -231,6 +231,21 @@ def test_overridden_mail_settings_are_no_use(host: Host) -> None:
     assert not renewals.list_port_80_certificates(host.places)
 
 
+@pytest.mark.parametrize(
+    ("old_form", "is_overridden"),
+    [
+        ("ssl_server {{\n  cert_file = {}\n}}", True),
+        ("ssl_server {{\n  ssl_server_cert_file = {}\n}}", True),
+        ("local_name a.test {{\n  ssl_server {{\n    cert_file = {}\n  }}\n}}", False),
+    ],
+)
+def test_line_for_dovecot_2_4_overrides_the_section_form(host: Host, old_form: str, is_overridden: bool) -> None:
+    old_lines = old_form.format(host.add_lineage("a.test"))
+    host.write({"etc/dovecot/dovecot.conf": f"{old_lines}\nssl_server_cert_file = /new.pem\n"})
+    host.stop()
+    assert host.is_stopped() == is_overridden
+
+
 def test_unfinished_search_stops_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.add_lineage("a.test")
     released = Event()
