@@ -218,7 +218,8 @@ class Command(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the options and commands, with whole summaries. What only several owners need comes last."""
-        options = filter(None, (parameter.get_help_record(ctx) for parameter in self.get_params(ctx)))
+        parameters = (parameter for parameter in self.get_params(ctx) if isinstance(parameter, click.Option))
+        options = filter(None, (parameter.get_help_record(ctx) for parameter in parameters))
         commands = self.commands if isinstance(self, click.Group) else {}
         summaries = [(name, get_summary(command)) for name, command in commands.items()]
         sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Commands": [], _LARGE_INSTALLATION_HEADING: []}

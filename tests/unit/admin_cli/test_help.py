@@ -43,6 +43,15 @@ def test_every_help_has_an_example_of_its_command_and_all_examples_parse():
         assert all(command.options.values()), command.title
 
 
+@pytest.mark.exhaustive
+def test_every_help_lists_only_options_as_options():
+    for context in walk_commands():
+        section = context.get_help().partition("\nOptions:\n")[2].partition("\n\n")[0]
+        terms = re.findall(r"(?m)^  (\S+)", section)
+        assert terms, context.command_path
+        assert all(term.startswith("-") for term in terms), context.command_path
+
+
 def test_every_summary_is_a_sentence():
     for context in walk_commands():
         assert get_summary(context.command).endswith("."), context.command_path
