@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
+
 import pytest
 
 from acme_manager.agent.setup.web_servers.change import WebServerRefused
@@ -54,10 +56,36 @@ async def test_note_names_the_certificate_that_haproxy_still_loads_with_its_fold
     assert await server.served() == (old_der, new_der)
     assert f"will still get {old}" in notes
     assert "can no longer connect" not in notes
+    assert f"still send {old} to clients that offer only TLS 1.3" in notes
 
     old.unlink()  # as the note advises
     async with server.running():
         assert server.fetch_certificate(NAME) == new_der
+
+
+@pytest.mark.parametrize(("old_algorithm", "new_algorithm"), [("RSA", "ECDSA"), ("ECDSA", "RSA")])
+async def test_haproxy_keeps_a_replaced_certificate_only_for_its_other_names(
+    tmp_path, monkeypatch, old_algorithm, new_algorithm
+):
+    server = WebServer("haproxy", tmp_path, monkeypatch)
+    old = server.folder / "old.pem"
+    other_name = "other.example.org"
+    old_der = write_certificate(old, old_algorithm, [NAME, other_name])
+    new, new_der = certificate(server, "agent/new", new_algorithm)
+    server.configure(old)
+    assert f"clients that support only {old_algorithm} can no longer connect" in server.install(new, new_algorithm)
+    async with server.running():
+        for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
+            assert [server.fetch_certificate(name, version=version) for name in (NAME, other_name)] == [
+                new_der,
+                old_der,
+            ]
+
+    newest = server.folder / "agent/other.pem"
+    newest_der = write_certificate(newest, new_algorithm, [other_name])
+    server.install(newest, new_algorithm, names=[other_name])
+    async with server.running():
+        assert server.fetch_certificate(other_name, version=ssl.TLSVersion.TLSv1_3) == newest_der
 
 
 async def test_nginx_site_keeps_the_other_key_type_that_it_has_inherited(tmp_path, monkeypatch):

@@ -119,10 +119,11 @@ class WebServer:
         assert not self.module.WEB_SERVER.plan_change(new).edits, "a second run changes nothing"
         return change
 
-    def install(self, file, algorithm):
-        """Make the change of the install command, and return its notes on key algorithms."""
-        change = self.apply(self.describe(file, algorithm))
-        return "\n".join(format_key_algorithm_notes(change.previous, algorithm, change.list_files_beside(file)))
+    def install(self, file, algorithm, names=(NAME,)):
+        """Make the change of the install command, and return its warnings and its notes on key algorithms."""
+        change = self.apply(self.describe(file, algorithm, names))
+        notes = format_key_algorithm_notes(change.previous, algorithm, change.list_files_beside(file))
+        return "\n".join([*change.warnings, *notes])
 
     @asynccontextmanager
     async def running(self):
@@ -142,10 +143,12 @@ class WebServer:
         async with self.running():
             return self.fetch_certificate(NAME, "aRSA"), self.fetch_certificate(NAME, "aECDSA")
 
-    def fetch_certificate(self, name, ciphers=""):
+    def fetch_certificate(self, name, ciphers="", version=None):
         """Return the certificate for a name in DER, or None if the server refuses the handshake."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        if version:
+            context.minimum_version = context.maximum_version = version
         if ciphers:
             context.maximum_version = ssl.TLSVersion.TLSv1_2
             context.set_ciphers(ciphers)

@@ -43,6 +43,10 @@ CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
 _CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
 _SOCKET_OPTION = re.compile(r" (?:accept-proxy|transparent|v4v6|v6only|(?:interface|namespace) \S+)")
+_TLS_1_3_WARNING = (
+    "Warning: some versions of HAProxy, such as 2.6, still send {file} to clients that offer only TLS 1.3. To prevent "
+    "that, move the file out of its folder or bundle. If other names need the file, list them with it in a `crt-list`."
+)
 
 
 class _Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -188,7 +192,7 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
     if left_out.keys() >= set(new.names):
         return WebServerConfigChange(edits=(), left_out=left_out)
     replacements = defaultdict(list)
-    previous: list[SiteCertificate] = []
+    reviewed_by_bind: dict[_Bind, Sequence[SiteCertificate]] = {}
     for bind in targets:
         loaded = [entry for entry in bind.entries if entry.certificate.path == new.file]
         is_applied = loaded and all(map(bind.find_entries, new.names))  # SNI filters may lack an added name
@@ -196,12 +200,23 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
             reviewed = _review_competing_certificates(bind, new)
             for path, replacement in _add_certificate(files, bind, reviewed, new):
                 replacements[path].append(replacement)
-            previous += reviewed
+            reviewed_by_bind[bind] = reviewed
     edits = build_file_edits(files, replacements)
-    edits = merge_edits([*edits, *_plan_precedence_filters(PlannedConfigFiles([*files.edits, *edits]), new)])
-    for before, after in zip(binds, _read_binds(PlannedConfigFiles([*files.edits, *edits]), new), strict=True):
+    replaced_files = [_list_replaced_files(reviewed_by_bind.get(bind, ())) for bind in binds]
+    edits = merge_edits([*edits, *_plan_sni_filters(PlannedConfigFiles([*files.edits, *edits]), new, replaced_files)])
+    warnings = list[str]()
+    changed_binds = _read_binds(PlannedConfigFiles([*files.edits, *edits]), new)
+    for before, after, replaced in zip(binds, changed_binds, replaced_files, strict=True):
         _require_list_options_kept(before, after)
-    return WebServerConfigChange(edits=edits, previous=previous, left_out=left_out)
+        warnings += (
+            _TLS_1_3_WARNING.format(file=entry.certificate.path)
+            for entry in after.entries
+            if entry.certificate.algorithm == "RSA" and _list_lingering_names(after, entry, new, replaced)
+        )
+    previous = list(chain.from_iterable(reviewed_by_bind.values()))
+    return WebServerConfigChange(
+        edits=edits, previous=previous, left_out=left_out, warnings=list(dict.fromkeys(warnings))
+    )
 
 
 def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
@@ -254,11 +269,15 @@ def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence
     return new.mark_retained_certificates(dict(competing), [name for _, name in competing])
 
 
+def _list_replaced_files(reviewed: Sequence[SiteCertificate]) -> Collection[Path]:
+    return {certificate.path for certificate in reviewed if not certificate.is_retained}
+
+
 def _add_certificate(
     files: ConfigFiles, bind: _Bind, reviewed: Sequence[SiteCertificate], new: NewCertificate
 ) -> Iterator[tuple[Path, Replacement]]:
     """Put the new file in the place of the certificates that it replaces, or before those that other names need."""
-    replaced_files = {certificate.path for certificate in reviewed if not certificate.is_retained}
+    replaced_files = _list_replaced_files(reviewed)
     missing_names = set(new.names)
     offsets = []
     for entry in (entry for entry in bind.entries if entry.certificate.path in replaced_files):
@@ -280,15 +299,18 @@ def _add_certificate(
         yield CONFIG, Replacement(offset, offset, f" crt {new.file}")
 
 
-def _plan_precedence_filters(files: ConfigFiles, new: NewCertificate) -> Sequence[ConfigFileEdit]:
+def _plan_sni_filters(
+    files: ConfigFiles, new: NewCertificate, replaced_files: Sequence[Collection[Path]]
+) -> Sequence[ConfigFileEdit]:
     """Return the edits that add SNI filters to the certificates that would hide a better certificate from clients.
 
-    HAProxy prefers an ECDSA wildcard to an RSA certificate for the exact name. Only a `crt-list` can have filters.
+    HAProxy prefers an ECDSA wildcard to an RSA certificate for the exact name, and keeps serving a replaced certificate
+    of the other key algorithm. `replaced_files` has the files of each `bind`. Only a `crt-list` can have filters.
     """
     list_paths = (CONFIG.with_name(f"acme-manager-{number}.crt-list") for number in count(1))
     replacements = defaultdict(list)
-    for bind in _read_binds(files, new):
-        for entry, names in _find_hiding_entries(bind, new):
+    for bind, replaced in zip(_read_binds(files, new), replaced_files, strict=True):
+        for entry, names in _find_hiding_entries(bind, new, replaced):
             filters = _format_filters(entry, names)
             line = entry.list_line
             if line:
@@ -301,8 +323,10 @@ def _plan_precedence_filters(files: ConfigFiles, new: NewCertificate) -> Sequenc
     return build_file_edits(files, replacements)
 
 
-def _find_hiding_entries(bind: _Bind, new: NewCertificate) -> Iterator[tuple[_Entry, Collection[str]]]:
-    """Yield each entry that clients would get instead of a certificate for the exact name, with those names."""
+def _find_hiding_entries(
+    bind: _Bind, new: NewCertificate, replaced_files: Collection[Path]
+) -> Iterator[tuple[_Entry, Collection[str]]]:
+    """Yield each entry that clients would get instead of a better certificate, with the names concerned."""
     names_by_certificate = defaultdict(set)
     for name in filter(new.match, bind.names):
         certificates = sort_by_client_preference(entry.certificate for entry in bind.find_entries(name))
@@ -314,8 +338,25 @@ def _find_hiding_entries(bind: _Bind, new: NewCertificate) -> Iterator[tuple[_En
             names_by_certificate[certificate].add(name)
     for entry in bind.entries:
         names = {name for name in names_by_certificate[entry.certificate] if entry in bind.find_entries(name)}
+        if entry.is_single_file:
+            names.update(_list_lingering_names(bind, entry, new, replaced_files))
         if names:
             yield entry, names
+
+
+def _list_lingering_names(
+    bind: _Bind, entry: _Entry, new: NewCertificate, replaced_files: Collection[Path]
+) -> Collection[str]:
+    """Return the names for which HAProxy still selects a replaced entry beside the new certificate."""
+    if entry.certificate.path not in replaced_files or entry.certificate.path == new.file or not new.algorithm:
+        return ()
+    names = []
+    for name in entry.names:
+        selected = bind.select_entries(name)
+        gets_both = entry in selected and any(other.certificate.path == new.file for other in selected)
+        if gets_both and new.takes_name(name, [entry.certificate]):
+            names.append(name)
+    return names
 
 
 def _format_filters(entry: _Entry, excluded: Collection[str]) -> str:
