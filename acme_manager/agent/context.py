@@ -25,6 +25,12 @@ class RunContext(msgspec.Struct, frozen=True):
     clock: Clock
     forced: bool = False
     unforced_services: frozenset[str] = frozenset()  # the keys of the services whose hooks keep their backoff anyway
+    unforced_destinations: bool = False  # deliveries keep their backoff too, unless they see a change themselves
+
+    @property
+    def forces_deliveries(self) -> bool:
+        """Whether this run repeats each incomplete delivery to a destination without delay."""
+        return self.forced and not self.unforced_destinations
 
     @property
     def common(self) -> CommonSection:

@@ -172,6 +172,7 @@ class AgentRunner:
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
+    delivers: bool = True  # False: the run leaves the destinations alone
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -258,7 +259,9 @@ class AgentRunner:
                     )
                     await prepared.context.state_file.apply_change(record_start)
                 unchanged = self.service_changes.find_unchanged_services(prepared.loaded.config)
-                context = replace(prepared.context, unforced_services=frozenset() if forces_all_hooks else unchanged)
+                context = prepared.context
+                if not forces_all_hooks:
+                    context = replace(context, unforced_services=unchanged, unforced_destinations=True)
                 return await self.apply_plan(replace(prepared, context=context), request)
         except ConfigInvalid:
             self.metrics.config_error.set(1)
@@ -627,7 +630,8 @@ class AgentRunner:
 
     async def _run_delivery_pass(self, prepared: PreparedRun) -> DeliveryPassResult:
         """Deliver certificates, if destinations are configured or still have metrics."""
-        if not (prepared.context.config.destinations or self.metrics.destinations.is_fresh_by_labels):
+        has_destinations = prepared.context.config.destinations or self.metrics.destinations.is_fresh_by_labels
+        if not (self.delivers and has_destinations):
             return DeliveryPassResult()
         return await self.delivery_scheduler.run_delivery_pass(partial(self._deliver_to_destinations, prepared))
 

@@ -114,7 +114,9 @@ def install_certificate_files(host: HostEnroller, entries: Sequence[EnrolledEntr
     """Write the agent's configuration, and have the agent install the certificates' files. Raises Conflict."""
     write_config_file_atomically(host.places.config, config.encode())
     # No site can serve a certificate that has no files yet.
-    outcome = host.run_agent_once([entry.identity for entry in entries if not any(map(Path.exists, entry.files))])
+    unconfigured = [entry.identity for entry in entries if not any(map(Path.exists, entry.files))]
+    # The setup of an existing destination delivers next, and each delivery may restart the device.
+    outcome = attrs.evolve(host, delivers=False).run_agent_once(unconfigured)
     if outcome.exit_code == UNREACHABLE:
         raise Conflict(
             f"the agent can't get its certificates from the server: {outcome.problems[-1]}\nThis command has reached "

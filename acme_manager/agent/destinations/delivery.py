@@ -229,7 +229,7 @@ class DestinationDeliveryPass:
         if delivery.done and not (in_backoff or destination.check):
             delivery = attrs.evolve(delivery, next_try=unix_now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
         past_deadline = trio.current_time() > self._start_deadline
-        requested = destination.name in {*self.selected, *self.redeliver, *self.reconfigured}
+        requested = destination.name in self.selected or self._is_new_delivery_requested(destination, delivery)
         confirmed = delivery.stage is DeliveryStage.SERVED and not (
             probe_result is not None and probe_result.unverified
         )
@@ -429,12 +429,18 @@ class DestinationDeliveryPass:
     async def _is_destination_in_backoff(self, delivery: DestinationDeliveryState, program: DestinationProgram) -> bool:
         """Return whether a destination's next attempt is not due yet. A change of its settings ends the backoff."""
         unix_now = self.context.unix_now
-        requested = program.destination.name in {*self.redeliver, *self.reconfigured}
-        if self.context.forced or requested or not delivery.is_in_backoff(unix_now, destination_responds=False):
+        requested = self._is_new_delivery_requested(program.destination, delivery)
+        is_due = not delivery.is_in_backoff(unix_now, destination_responds=False)
+        if self.context.forces_deliveries or requested or is_due:
             return False
         changed_at = await trio.to_thread.run_sync(program.read_last_change_time, self.config_changed_at)
-        changed_since_last_attempt = delivery.tried < changed_at <= unix_now
+        changed_since_last_attempt = delivery.tried < changed_at <= unix_now and changed_at != delivery.config_saved_at
         return not changed_since_last_attempt
+
+    def _is_new_delivery_requested(self, destination: Destination, delivery: DestinationDeliveryState) -> bool:
+        """Return True after a user's request, or after new settings with which no setup has delivered yet."""
+        has_new_settings = destination.name in self.reconfigured and self.config_changed_at != delivery.config_saved_at
+        return has_new_settings or destination.name in self.redeliver
 
     def _selected_destination_names(self, configured: ConfiguredCertificate) -> Sequence[str]:
         return [name for name in configured.destinations if not self.selected or name in self.selected]

@@ -84,6 +84,7 @@ class HostEnroller:
     places: AgentInstallation
     url: str
     tls: AgentFlags
+    delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
 
     @classmethod
     def for_enrolled_host(cls, places: AgentInstallation) -> HostEnroller:
@@ -173,7 +174,7 @@ class HostEnroller:
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = self.create_agent_runner()
-        return trio.run(attrs.evolve(runner, unconfigured=unconfigured).plan_and_apply)
+        return trio.run(attrs.evolve(runner, unconfigured=unconfigured, delivers=self.delivers).plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""

@@ -175,6 +175,11 @@ class AgentState:
         }
         return attrs.evolve(self, handovers={**remaining, key: delivery})
 
+    def with_saved_destination(self, destination: str, identity: str, config_saved_at: float) -> AgentState:
+        """Return the state after a setup has saved the settings with which it has just delivered a certificate."""
+        delivery = attrs.evolve(self.get_destination_delivery(destination, identity), config_saved_at=config_saved_at)
+        return self.with_destination_delivery(destination_delivery_key(destination, identity), delivery)
+
     def with_config_listing(self, path: str, current: ConfigListing, deleted_paths: Collection[str] = ()) -> AgentState:
         """Return the state with a configuration's current certificates added to those that it has listed before.
 
@@ -338,6 +343,7 @@ class DestinationDeliveryState:
     waiting_since: float = 0.0  # with `apply_within`: when the oldest delivery that is not served yet was made
     pending_until: float = 0.0  # set while the destination still has time to apply the delivered version
     awaited_until: float = 0.0  # the last attempt may take effect until then, so only a user's request repeats it
+    config_saved_at: float = 0.0  # the change time of the configuration that a setup wrote after delivering with it
 
     @property
     def done(self) -> bool:

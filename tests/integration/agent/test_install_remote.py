@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -159,8 +160,15 @@ async def test_several_devices_share_a_host_despite_mistakes(tmp_path: Path) -> 
                 await network.renew_with_new_key()
                 assert await host.run_agent() == 0
 
+            with case("each command delivers once to a device that does not serve the certificate yet"):
+                log = trio.Path(tmp_path, "deliveries")
+                slow_flags = {**first.flags, "command": f"echo >>{log}"}
+                await install(host, await network.print_command(first), slow_flags, 3)
+                assert await log.read_text() == "\n"
+                await run_setup(host, f"--retry --command={shlex.quote(first.flags['command'])}")
+                assert await log.read_text() == "\n"
+
             with case("a confirmed host key is known, and other paths are another destination"):
-                await install(host, await network.print_command(first), first.flags)
                 await install(host, await network.print_command(second), {**second.flags, "fingerprint": ""})
                 assert list_destinations(host) == ["synology-127.0.0.1", "ssh-127.0.0.1", "ssh-127.0.0.1-2"]
 

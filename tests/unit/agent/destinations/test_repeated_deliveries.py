@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 import trio
 
 from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.destinations import delivery
+from acme_manager.agent.destinations.program import file_changed_at
 from acme_manager.agent.run import INCOMPLETE, OK
 from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate, split_chain
@@ -110,6 +113,25 @@ async def test_failed_delivery_that_restarts_the_destination_backs_off(host, mon
             assert firewall.runs == ["deploy"] * deliveries
             finish_restart()
             later(host, minutes=5)
+
+
+@pytest.mark.parametrize("is_saved_by_setup", [True, False])
+async def test_running_agent_delivers_for_new_settings_unless_the_setup_has(host, is_saved_by_setup):
+    async with device(host.folder, "fw") as firewall:
+        firewall.become("lies")
+        configure(host, firewall)
+        runner = host.runner()
+        await runner.plan_and_apply()
+        configure(host, firewall, env={"ADDED": "1"})
+        if is_saved_by_setup:
+            state_file = await open_state_file(runner.load_config().config.common)
+            saved_at = file_changed_at(Path(runner.flags.config_path))
+            await state_file.apply_change(lambda state: state.with_saved_destination("fw", NAME, saved_at))
+        await runner.plan_and_apply(forced=True, forces_all_hooks=False)  # as after each edit
+        deliveries = 1 if is_saved_by_setup else 2
+        assert firewall.runs == ["deploy"] * deliveries
+        await runner.plan_and_apply(forced=True)  # as after `systemctl reload`
+        assert firewall.runs == ["deploy"] * (deliveries + 1)
 
 
 async def test_upgrade_delivers_nothing_and_reports_describe_the_delivered_version(host):

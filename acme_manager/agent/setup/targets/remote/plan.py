@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from http.client import HTTPS_PORT
 from pathlib import Path
@@ -14,7 +15,7 @@ import trio
 from acme_manager.agent.config.destination_checks import find_catalogue_entry
 from acme_manager.agent.config.model import AgentConfig, Destination, InstallEntry
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.destinations.program import DestinationProgramFailed
+from acme_manager.agent.destinations.program import DestinationProgramFailed, file_changed_at
 from acme_manager.agent.destinations.results import DestinationStatus
 from acme_manager.agent.destinations.targets import get_target
 from acme_manager.agent.setup.agent_files import AgentInstallation
@@ -85,10 +86,20 @@ class DestinationPlan:
             result = trio.run(self._deploy, destination)
         self.draft.write_files(places.destination_logins)
         write_config_file_atomically(places.config, editor.text.encode())
+        if self.delivers:
+            trio.run(self._record_saved_config)
         for file in self.obsolete_files:
             file.unlink(missing_ok=True)
         self.host.run_agent_once()  # reports the destination to the server
         return result
+
+    async def _record_saved_config(self) -> None:
+        """Keep the agent from taking the saved settings for a change, which would repeat the delivery at once."""
+        places = self.host.places
+        saved_at = file_changed_at(places.config)
+        state_file = await open_state_file(places.load_config(pull_only=True).common)
+        with suppress(OSError):  # a second delivery is better than a destination without renewals
+            await state_file.apply_change(lambda state: state.with_saved_destination(self.key, self.identity, saved_at))
 
     async def _deploy(self, destination: Destination) -> TargetResult:
         runner = self.host.create_agent_runner()
