@@ -19,6 +19,12 @@ def find_catalogue_entry(destination: Destination) -> Target | None:
     return None
 
 
+def gets_chain(destination: Destination) -> bool:
+    """Return False if a destination's program is known to deliver no intermediate CA certificates."""
+    target = find_catalogue_entry(destination)
+    return target is None or target.delivers_chain
+
+
 def get_certificate_slots(destination: Destination) -> Mapping[str, tuple[str, ...]]:
     """Return the slots that a destination deploys to, by variable name. Each slot holds one certificate."""
     target = find_catalogue_entry(destination)

@@ -14,8 +14,13 @@ from datetime import timedelta
 import attrs
 import structlog
 import trio
+from msgspec.structs import replace
 
-from acme_manager.agent.config.destination_checks import describe_missing_variables, describe_unsupported_key_type
+from acme_manager.agent.config.destination_checks import (
+    describe_missing_variables,
+    describe_unsupported_key_type,
+    gets_chain,
+)
 from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     Destination,
@@ -509,7 +514,7 @@ async def _verify_destination(
         is_confirmed = known.of(VersionIdentity.from_pem(parts.certificate)).verified and not known.chain_problem
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered and not program.destination.apply_within else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
-            return await verify_served_certificate(
+            result = await verify_served_certificate(
                 check,
                 parts.fullchain,
                 name=configured.domain,
@@ -518,6 +523,9 @@ async def _verify_destination(
                 trust=await load_trust_store(context.common.certificate_dir),
                 confirm=just_delivered or not is_confirmed,
             )
+            if result.ok and result.lacks_chain and not gets_chain(program.destination):
+                return replace(result, message="", faults=())
+            return result
         return make_unverified_result(outcome.failure)
     if avoid_login or not await program.supports_action("verify"):
         return None

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from acme_manager import __version__
+from acme_manager.agent.config.destination_checks import gets_chain
 from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     Destination,
@@ -129,7 +130,8 @@ def build_destination_reports(
                 fingerprint=received.fingerprint,
                 serial=received.serial,
                 not_after=received.not_after,
-                check=status.destination.check,
+                # The server would monitor the address as a site, whose visitors need the chain.
+                check=status.destination.check if gets_chain(status.destination) else "",
                 served=served,
                 unseen=sanitize_report_text(status.unverified_reason),
                 pending_until=format_unix_seconds(status.delivery.pending_until) if status.is_pending else "",

@@ -83,6 +83,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     env: Mapping[str, str] = {}
     login_url: str = ""  # a template for the ssh:// or https:// server whose key the user confirms
     apply_within: str = ""  # how long `check` may show the previous certificate after a delivery
+    delivers_chain: bool = True  # False: the system gets no intermediates, so their absence is no fault
     required_variables: tuple[str, ...] = ()  # also in a destination that was written manually
     # Each value of a slot variable identifies a place that holds one certificate. Two slots with the same value are
     # distinct only if the scope variables differ.

@@ -180,8 +180,12 @@ def open_acmesh_device(folder: Path) -> Iterator[RemoteTarget]:
 
 @contextmanager
 def open_bmc(folder: Path) -> Iterator[RemoteTarget]:
+    """The second install command adds a check, which sees the certificate without its chain."""
     with bmc(folder, PASSWORD) as board:
-        yield _describe_device(folder, "redfish", int(board.at.rpartition(":")[2]), PATH=_SDK_PATH)
+        port = int(board.at.rpartition(":")[2])
+        target = _describe_device(folder, "redfish", port, PATH=_SDK_PATH)
+        check = {"check": f"{LOOPBACK}:{port}"}
+        yield attrs.evolve(target, get_repeat_flags=lambda: {**target.get_repeat_flags(), **check})
         assert not any(PASSWORD.encode() in line for line in board.command_lines)
 
 

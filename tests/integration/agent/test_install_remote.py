@@ -123,6 +123,10 @@ async def test_targets_are_set_up_renewed_and_undone(tmp_path: Path) -> None:
                 with case(f"{name}: renewal"):
                     assert await hosts[name].run_agent() == 0
                     assert await network.is_current(target)
+            with case("the server, which would demand the chain there, does not learn the controller's address"):
+                reported = str(network.site.node.read_api("/hosts"))
+                assert targets["ssh"].flags["check"] in reported
+                assert targets["redfish"].get_repeat_flags()["check"] not in reported
             for name, host in hosts.items():
                 with case(f"{name}: undo"):
                     await run_setup(host, "--undo --all")
