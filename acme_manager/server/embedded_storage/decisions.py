@@ -294,6 +294,12 @@ def describe_missing_leader(
         return f"storage can't be written{when}: {connection_problem}"
     if follows_stateful_set:
         return f"storage can't be written{when}: {_describe_missing_quorum_of_pods(own_host, peers)}"
+    if not peers:  # only a leader lists the members, and a restore ignores `common.ring_members`
+        return (
+            f"storage can't be written{when}, because {own_host} reaches no storage leader. On a single node, check "
+            "for a full disk. In a cluster, start the nodes that are down. If a majority is permanently lost: stop "
+            f"this server and start it {_FORCE_NEW_CLUSTER_HINT}"
+        )
     if missing := [member for member, peer in peers.items() if peer.data_state is not PeerDataState.DATA]:
         return (
             f"storage can't be written{when} without {format_name_list(missing)} of "

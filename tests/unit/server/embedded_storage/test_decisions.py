@@ -173,6 +173,12 @@ def test_missing_leader_message_names_members_time_and_command() -> None:
     assert "--ring.force-new-cluster" in message
 
 
+def test_node_that_has_asked_no_other_node_does_not_claim_that_all_respond() -> None:
+    message = describe_missing_leader(A, "one", 0, {})
+    assert f"{A} reaches no storage leader" in message
+    assert "respond" not in message
+
+
 @pytest.mark.parametrize(
     ("other", "message"),
     [
