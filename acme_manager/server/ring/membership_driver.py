@@ -191,7 +191,9 @@ class SwimMembershipDriver:
         member = change.member
         if member.status is not change.previous_status:
             log = _log.warning if member.status in {MemberStatus.SUSPECT, MemberStatus.DEAD} else _log.info
-            log(f"member {member.status.name.lower()}", member=member.name, address=member.address[0])
+            log(
+                f"member {member.status.name.lower()}", member=member.name, address=member.address[0], alerted_as="node"
+            )
         self._listener.on_member_changed(member)
 
     def _log_rejected_claim(self, rejection: MemberClaimRejected) -> None:

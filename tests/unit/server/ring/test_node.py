@@ -867,6 +867,18 @@ def test_duplicate_node_name_is_reported_as_cause_of_missing_leader(leads: bool)
     virtually(scenario)
 
 
+def test_failure_of_a_follower_raises_no_log_alert_beside_the_alert_about_the_node() -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.cluster()
+        with capture_logs() as logs:
+            harness.kill(harness.followers()[0])
+            await trio.sleep(60)
+        warnings = {(line["event"], line.get("alerted_as")) for line in logs if line["log_level"] == "warning"}
+        assert warnings == {("member suspect", "node"), ("member dead", "node")}
+
+    virtually(scenario)
+
+
 def test_isolated_node_reports_its_chosen_address() -> None:
     async def scenario(harness: Harness) -> None:
         await harness.cluster()
