@@ -5,25 +5,42 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
-from itertools import islice, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.endpoints.endpoint import format_host_and_port
-from acme_manager.domain.limits.sizes import MAX_ENDPOINTS_PER_OWNER
+from acme_manager.domain.limits.sizes import MAX_ENDPOINTS_PER_OWNER, truncate_text
 
 _MAX_ROWS = MAX_ENDPOINTS_PER_OWNER + 100  # with titles, headings and comments
 _MAX_CELLS = 50_000
 _DELIMITERS = "\t;,|"
 _HOST_NAME = re.compile(r"(?:[\w*-]+\.)+[^\W\d][\w-]+\.?")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]+\]|[^:]+):[0-9]+")
-_PORT = re.compile(r"([0-9]{1,5})(?:[.,]0+)?")  # spreadsheets may add decimal places
+# Spreadsheets may add decimal places, and scanners and firewalls add the transport: 443/tcp, TCP/443 or TCP 443.
+_PORT = re.compile(r"(?:tcp[/:-]?)?([0-9]{1,5})(?:[.,]0+|/tcp)?", re.IGNORECASE)
 _PORT_HEADING = re.compile(r"\bports?\b", re.IGNORECASE)
-_ADDRESS_HEADING = re.compile(r"add?ress|url|host|domain|fqdn|endpoint|site|dns|server", re.IGNORECASE)
+_ADDRESS_HEADING = re.compile(
+    r"add?ress|url|host|domain|fqdn|endpoint|site|dns|server|common.?name|^(?:name|certificate|subject|cn)$",
+    re.IGNORECASE,
+)
+_MAX_HEADING_CHARACTERS = 100
+_WEB_SCHEMES = frozenset({"http", "https", "wss"})
+_PORT_BY_TLS_SCHEME = {
+    "amqps": 5671,
+    "ftps": 990,
+    "imaps": 993,
+    "ldaps": 636,
+    "mqtts": 8883,
+    "pop3s": 995,
+    "smtps": 465,
+}
+_PORT_BY_STARTTLS_SCHEME = {"ftp": 21, "imap": 143, "ldap": 389, "pop3": 110, "smtp": 25}
+_PORT_BY_SCHEME = _PORT_BY_TLS_SCHEME | _PORT_BY_STARTTLS_SCHEME
 
 
 class ListedAddress(NamedTuple):
@@ -31,6 +48,13 @@ class ListedAddress(NamedTuple):
 
     line: int
     address: str
+
+
+class AddressList(NamedTuple):
+    """The addresses in a text. `column` is the heading of their column, or else its number; empty without headings."""
+
+    addresses: list[ListedAddress]
+    column: str
 
 
 class _Row(NamedTuple):
@@ -41,7 +65,7 @@ class _Row(NamedTuple):
         return self.cells[column] if column is not None and column < len(self.cells) else ""
 
 
-def read_address_list(text: str) -> list[ListedAddress]:
+def read_address_list(text: str) -> AddressList:
     """Return the addresses, and the lines that have none, except the headings. Raises InvalidRequest.
 
     A table with headings has one column of addresses, and may have a column "Port". In any other text, each host name,
@@ -53,13 +77,16 @@ def read_address_list(text: str) -> list[ListedAddress]:
         raise InvalidRequest("the text has no address, such as shop.example.com or 192.168.1.20:8443", "text")
     headings = max(rows[:first_data], key=_rate_as_headings, default=None)
     if headings is None or _rate_as_headings(headings) < (False, 2):
-        found = (address for row in rows for address in _read_plain_row(row))
-        addresses = list(islice(found, _MAX_ROWS + 1))
+        found: Iterator[ListedAddress] = chain.from_iterable(map(_read_plain_row, rows))
+        heading = ""
     else:
-        addresses = list(islice(_read_table(headings, rows), _MAX_ROWS + 1))
+        column = _choose_address_column(headings, rows)
+        found = _read_table(headings, rows, column)
+        heading = " ".join(headings.get_cell(column).split()) or str(column + 1)
+    addresses = list(islice(found, _MAX_ROWS + 1))
     if len(addresses) > _MAX_ROWS:
         raise _build_size_error()
-    return addresses
+    return AddressList(addresses, truncate_text(heading, _MAX_HEADING_CHARACTERS))
 
 
 def _read_rows(text: str) -> list[_Row]:
@@ -92,15 +119,27 @@ def _rate_as_headings(row: _Row) -> tuple[bool, int]:
     return cell_count > 1 and any(map(_ADDRESS_HEADING.search, row.cells)), cell_count
 
 
-def _read_table(headings: _Row, rows: Sequence[_Row]) -> Iterator[ListedAddress]:
-    counts = Counter(column for row in rows for column, cell in enumerate(row.cells) if _has_addresses(cell))
-    name_columns = {column for row in rows for column, cell in enumerate(row.cells) if _starts_with_host_name(cell)}
+def _choose_address_column(headings: _Row, rows: Sequence[_Row]) -> int:
+    """Return the column with the most different hosts: other columns repeat a machine's or a reseller's address.
 
-    def rate_column(column: int) -> tuple[bool, bool, int]:
-        # Names go before IP addresses, because certificates are valid for names.
-        return bool(_ADDRESS_HEADING.search(headings.get_cell(column))), column in name_columns, counts[column]
+    Among equal columns, the first one with a fitting heading is chosen.
+    """
+    hosts_by_column: defaultdict[int, set[str]] = defaultdict(set)
+    for row in rows:
+        for column, cell in enumerate(row.cells):
+            if _has_addresses(cell):
+                hosts_by_column[column].add(_extract_host(_split_words(cell)[0]))
 
-    address_column = max(sorted(counts), key=rate_column)
+    def rate_column(column: int) -> tuple[int, bool]:
+        # A name counts twice, because certificates are valid for names. No check can connect to a wildcard.
+        hosts = [host for host in hosts_by_column[column] if "*" not in host]
+        name_count = sum(not _is_ip_address(host) for host in hosts)
+        return len(hosts) + name_count, bool(_ADDRESS_HEADING.search(headings.get_cell(column)))
+
+    return max(sorted(hosts_by_column), key=rate_column)
+
+
+def _read_table(headings: _Row, rows: Sequence[_Row], address_column: int) -> Iterator[ListedAddress]:
     port_columns = (column for column, cell in enumerate(headings.cells) if _PORT_HEADING.search(cell))
     port_column = next((column for column in port_columns if column != address_column), None)
     for row in rows:
@@ -127,15 +166,18 @@ def _read_plain_row(row: _Row) -> Iterator[ListedAddress]:
 
 
 def _split_words(text: str) -> list[str]:
-    return text.replace(",", " ").replace(";", " ").split()
+    words = text.replace(",", " ").replace(";", " ").split()
+    return [word for word in words if word.lower() != "tcp"]
 
 
 def _has_addresses(cell: str) -> bool:
     return any(map(_is_address, _split_words(cell)[:1]))
 
 
-def _starts_with_host_name(cell: str) -> bool:
-    return _HOST_NAME.match(cell.rpartition("://")[2]) is not None
+def _extract_host(address: str) -> str:
+    host = address.rpartition("://")[2].partition("/")[0].lower()
+    with_port = _HOST_AND_PORT.fullmatch(host)
+    return with_port[1] if with_port else host
 
 
 def _is_address(word: str) -> bool:
@@ -157,14 +199,21 @@ def _is_ip_address(text: str) -> bool:
 
 
 def _add_port(address: str, port: str) -> str:
-    """Return an address without a URL's scheme and path, and with the port unless the address has its own port."""
-    scheme, _, rest = address.partition("://")
-    if rest and scheme.lower() in {"http", "https"}:
-        address = rest.partition("/")[0]
-    host = address.partition("/")[0]
-    if "://" in address or _HOST_AND_PORT.fullmatch(host):
-        return address
-    if not port:
+    """Return an address as `HOST[:PORT][/STARTTLS]`. The address's own port goes before `port` and a URL's default."""
+    scheme, separator, rest = address.partition("://")
+    if not separator:
+        host, _, suffix = address.partition("/")
+        has_protocol = _HOST_AND_PORT.fullmatch(host) and suffix.lower() != "tcp"
+        return address if has_protocol else _join_host_and_port(host, port)
+    scheme = scheme.lower()
+    if scheme not in _WEB_SCHEMES and scheme not in _PORT_BY_SCHEME:
+        return address  # validation refuses the address
+    joined = _join_host_and_port(rest.partition("/")[0], port or str(_PORT_BY_SCHEME.get(scheme, "")))
+    return f"{joined}/{scheme}" if scheme in _PORT_BY_STARTTLS_SCHEME else joined
+
+
+def _join_host_and_port(host: str, port: str) -> str:
+    if not port or _HOST_AND_PORT.fullmatch(host):
         return host
     number = _PORT.fullmatch(port)
     return format_host_and_port(host.strip("[]"), int(number[1])) if number else f"{host}:{port}"

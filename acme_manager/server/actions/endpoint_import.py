@@ -13,7 +13,7 @@ from acme_manager.common.errors import AccessDenied, InvalidRequest
 from acme_manager.common.tls_probe.target import STARTTLS_PROTOCOL_BY_PORT
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.endpoints.address_list import read_address_list
+from acme_manager.domain.endpoints.address_list import ListedAddress, read_address_list
 from acme_manager.domain.endpoints.endpoint import EndpointParams, MonitoredEndpoint
 from acme_manager.domain.limits.sizes import MAX_ADDRESS_LIST_BYTES, limited_text_field, validate_field_sizes
 from acme_manager.server.actions.access.permissions import Viewer
@@ -52,8 +52,13 @@ class ImportedEndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EndpointImportResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of an import or of its preview. `lan_addresses` is the value for `confirmed_addresses`."""
+    """The result of an import or of its preview. `lan_addresses` is the value for `confirmed_addresses`.
 
+    `address_column` is the heading of the column that was read, or its number if the heading is blank. The field is
+    empty for a text without headings.
+    """
+
+    address_column: str
     rows: list[ImportedEndpointResponse]
     added: int
     lan_addresses: list[str]
@@ -76,7 +81,8 @@ async def import_endpoints(viewer: Viewer, params: ImportEndpointsParams) -> End
     viewer.require_scope(Scope.CREATE, owner, "")
     validate_field_sizes(params)
     confirmed_addresses = set(parse_confirmed_addresses(params.confirmed_addresses))
-    rows = await _read_rows(viewer, owner, params)
+    address_list = await trio.to_thread.run_sync(read_address_list, params.text)
+    rows = await _parse_rows(viewer, owner, params, address_list.addresses)
     await _apply_address_policy(viewer, rows)
     lan_addresses = sorted({address for row in rows for address in row.lan_addresses})
     if not confirmed_addresses <= set(lan_addresses):
@@ -95,15 +101,20 @@ async def import_endpoints(viewer: Viewer, params: ImportEndpointsParams) -> End
         await add_endpoints_with_audit(viewer, endpoints)
         current_request().skip_audit_as_recorded()
     return EndpointImportResponse(
-        rows=list(map(_describe_row, rows)), added=len(endpoints), lan_addresses=lan_addresses
+        address_column=address_list.column,
+        rows=list(map(_describe_row, rows)),
+        added=len(endpoints),
+        lan_addresses=lan_addresses,
     )
 
 
-async def _read_rows(viewer: Viewer, owner: str, params: ImportEndpointsParams) -> list[_Row]:
+async def _parse_rows(
+    viewer: Viewer, owner: str, params: ImportEndpointsParams, addresses: Sequence[ListedAddress]
+) -> list[_Row]:
     registry = current_services().features.endpoints.registry
     rows = []
     first_lines: dict[str, int] = {}  # by endpoint key
-    async for listed in CooperativeIterator(await trio.to_thread.run_sync(read_address_list, params.text)):
+    async for listed in CooperativeIterator(addresses):
         row = _Row(listed.line)
         rows.append(row)
         if not listed.address:

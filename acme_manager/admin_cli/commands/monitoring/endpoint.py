@@ -155,6 +155,10 @@ def import_endpoints(session: Session, /, file: str, yes: bool, **settings: Any)
     body = {"text": read_csv_file(file), **omit_unset(settings)}
     result = session.client.post("/endpoints/import", {**body, "preview": True})
     rows = list(map(_describe_imported_row, result["rows"]))
+    if column := result.get("address_column"):  # missing in the responses of older servers
+        rows.insert(
+            0, f"Addresses from the column '{column}'. To import another column, delete this column from the file."
+        )
     if not result["added"]:
         session.print_result(result, "\n".join([*rows, "No endpoint was added."]))
         return

@@ -18,12 +18,61 @@ from acme_manager.domain.endpoints.address_list import read_address_list
     ],
 )
 def test_layouts_give_the_same_addresses(text):
-    assert [listed.address for listed in read_address_list(text)] == ["a.example", "b.example:587"]
+    assert [listed.address for listed in read_address_list(text).addresses] == ["a.example", "b.example:587"]
+
+
+@pytest.mark.parametrize(
+    ("text", "column"),
+    [
+        ("Common Name,IP Address,Port\na.example,10.0.0.1,\nb.example,10.0.0.1,587", "Common Name"),
+        ("IP Address,Common Name,Port\n10.0.0.1,a.example,\n10.0.0.2,b.example,587", "Common Name"),
+        ("Installed on server,Certificate\nweb.lan,a.example\nWEB.lan,b.example:587", "Certificate"),
+        ("Certificate,Installed on server\na.example,web1.lan\nb.example:587,web2.lan", "Certificate"),
+        ("Renewal URL,Name\nhttps://ca.example/1,a.example\nhttps://ca.example/2,b.example:587", "Name"),
+        ("Certificate,Host\n*.a.example,a.example\n*.b.example,b.example:587", "Host"),
+        ("Shop,,Server\nx,a.example,web.lan\ny,b.example:587,web.lan", "2"),
+        ("a.example\nb.example:587", ""),
+    ],
+)
+def test_column_with_the_most_different_hosts_is_read_and_named(text, column):
+    address_list = read_address_list(text)
+    assert [listed.address for listed in address_list.addresses] == ["a.example", "b.example:587"]
+    assert address_list.column == column
+
+
+def test_one_name_in_another_column_displaces_no_list_of_ip_addresses():
+    assert read_address_list("Notes,IP\nvendor.example,10.0.0.1\n,10.0.0.2\n,10.0.0.3").column == "IP"
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "expected"),
+    [
+        ("a.example", "8443/tcp", "a.example:8443"),
+        ("a.example", "TCP/8443", "a.example:8443"),
+        ("a.example", "TCP 8443", "a.example:8443"),
+        ("a.example:8443/tcp", "", "a.example:8443"),
+        ("a.example:2525/smtp", "", "a.example:2525/smtp"),
+        ("ldaps://a.example/dc=example", "", "a.example:636"),
+        ("LDAPS://a.example:3269", "636", "a.example:3269"),
+        ("imaps://[fd00::1]", "1993", "[fd00::1]:1993"),
+        ("ldap://a.example:3268", "", "a.example:3268/ldap"),
+        ("ssh://a.example", "", "ssh://a.example"),
+    ],
+)
+@pytest.mark.parametrize("headings", ["", "Host,Port\n"])
+def test_ports_and_protocols_in_other_notations(headings, address, port, expected):
+    assert [listed.address for listed in read_address_list(f"{headings}{address},{port}").addresses] == [expected]
 
 
 def test_lines_without_an_address_are_reported():
     text = "Our sites,\nHost,Port\nprinter,\n\nfd00::1,25 465\nnas:5001,"
-    assert read_address_list(text) == [(1, ""), (3, ""), (5, "[fd00::1]:25"), (5, "[fd00::1]:465"), (6, "nas:5001")]
+    assert read_address_list(text).addresses == [
+        (1, ""),
+        (3, ""),
+        (5, "[fd00::1]:25"),
+        (5, "[fd00::1]:465"),
+        (6, "nas:5001"),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -149,6 +149,8 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
             assert len(await list_confirmed(monitor)) == 1
             shown = (await Site(server).run("endpoint", None, *arguments)).stderr
         assert f"at {NAS}" in shown
+        assert preview["address_column"] == "Host"
+        assert "column Host" in shown.replace("'", "")
         assert {
             endpoint["address"]: (endpoint["confirmed_addresses"], endpoint["starttls"], endpoint["allow_untrusted"])
             for endpoint in await monitor.send("GET", "endpoints")
