@@ -37,8 +37,9 @@ _HANDSHAKE_TIMEOUT_SECONDS = 15.0  # the management cards of appliances have slo
 _ADDRESS_TIMEOUT_SECONDS = 20.0  # includes the greeting before STARTTLS
 _SMTP_GREETING_DELAY_SECONDS = 20.0  # in addition: mail servers delay their greeting to detect spam programs
 _NO_IPV6_ROUTE = (
-    "the checking host has no IPv6 route: have an agent with IPv6 check the endpoint (--agent), or monitor an IPv4 "
-    "address with a server name (--server-name) instead"
+    "the checking host has no IPv6 route. A wrong AAAA record can break renewals, so have an agent with IPv6 check the "
+    "endpoint (--agent). Otherwise, verify the AAAA record, and monitor an IPv4 address with a server name "
+    "(--server-name) instead"
 )
 _NO_ROUTE_ERRORS = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 
@@ -140,7 +141,7 @@ class EndpointProber:
                     error=f"the certificate of the other key type was not checked: {error}", skipped=True
                 )
                 return [_build_chain_report(target.host, default_leaves[0]), unchecked]
-            if address.version == 6 and _is_missing_route(error):
+            if address.version == 6 and _is_missing_route(error) and not _has_ipv6_route(address, endpoint.port):
                 return [report(error=_NO_IPV6_ROUTE, skipped=True)]
             return [report(error=describe_failure(error))]
         except UNREADABLE_X509:
@@ -165,3 +166,17 @@ def _alternate_families(addresses: set[IpAddress]) -> list[IpAddress]:
 def _is_missing_route(error: BaseException) -> bool:
     causes = (leaf for cause in iter_error_chain(error) for leaf in flatten_exception_group(cause))
     return any(isinstance(cause, OSError) and cause.errno in _NO_ROUTE_ERRORS for cause in causes)
+
+
+def _has_ipv6_route(address: IpAddress, port: int) -> bool:
+    """Return True if this host can send to an address, so that "no route" came from a router and concerns the address.
+
+    Connecting a UDP socket only consults the routing table. A public address needs a public source address.
+    """
+    try:
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp_socket:
+            udp_socket.connect((str(address), port))
+            source = ip_address(udp_socket.getsockname()[0])
+    except OSError:
+        return False
+    return source.is_global or not address.is_global

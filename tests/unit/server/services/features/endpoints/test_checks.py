@@ -128,15 +128,30 @@ async def test_one_failed_connection_does_not_resolve_an_outage() -> None:
             assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_expiring"])
 
 
-async def test_skipped_addresses_are_not_verified_and_raise_no_alert() -> None:
+def make_no_route_error() -> TlsUnavailable:
     no_route = TlsUnavailable("no answer")
     no_route.__cause__ = OSError("all attempts failed")
     no_route.__cause__.__cause__ = ExceptionGroup("", [OSError(errno.ENETUNREACH, "Network is unreachable")])
+    return no_route
+
+
+async def test_dead_ipv6_address_raises_an_alert_if_the_server_has_an_ipv6_route() -> None:
+    async with open_monitor() as monitor:
+        await monitor.add()
+        monitor.network.servers["::1"] = make_no_route_error()  # as a router reports an address without a network
+        for _ in range(2):
+            await monitor.run_checks(minutes=2)
+        assert await monitor.run_checks(minutes=2) == ("at_risk", ["endpoint_unreachable"])
+
+
+async def test_skipped_addresses_are_not_verified_and_raise_no_alert(monkeypatch) -> None:
+    monkeypatch.setattr("acme_manager.common.tls_probe.endpoint._has_ipv6_route", lambda _address, _port: False)
+    no_route = make_no_route_error()
     async with open_monitor() as monitor:
         chain = issue_chain()
         await monitor.add()
         for servers, reason in (
-            ({"::1": no_route}, "no IPv6 route"),
+            ({"::1": no_route}, "(--server-name) instead"),
             ({"127.0.1.1": chain}, "outside the allowed networks"),
             ({f"127.0.0.{number}": chain for number in range(2, 19)}, "only 16 of 18 addresses"),
         ):
