@@ -126,6 +126,10 @@ def _run_agent_or_command(flags: AgentFlags, command: str, names: Sequence[str])
         from acme_manager.agent.cli.upgrade_agent import exec_upgrade_script  # the service never needs it
 
         exec_upgrade_script(runner)
+    if command == "delete":
+        from acme_manager.agent.cli.certificate_delete import delete_certificates  # the service never needs setup
+
+        return delete_certificates(runner, names)
     if command or flags.dry_run or flags.import_from:
         from acme_manager.agent.commands.subcommands import AgentSubcommands  # the service never prints tables
 

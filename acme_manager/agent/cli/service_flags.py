@@ -44,4 +44,6 @@ class ServiceChangeFlags(ServiceEditFlags):
 class ServiceRemoveFlags(ServiceEditFlags):
     """The flags of `service remove`."""
 
-    force: bool = flag("force", False, "Let a web server go back even to a certificate that clients reject.")
+    force: bool = flag(
+        "force", False, "Go back even to a certificate that clients reject, or while a service reads the files."
+    )

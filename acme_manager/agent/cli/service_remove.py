@@ -30,6 +30,7 @@ from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.migration.removal import return_to_old_client
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
+from acme_manager.agent.setup.retirement import plan_retirement
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -67,6 +68,8 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         removal = _remove_entry_service(service, config, editor, places)
     web_server_undo = plan_web_server_undo(removal.web_server_setups, places)
     print_lines([f"This removes {name} from {places.config}.", *removal.summary, *web_server_undo.summary])
+    retirement = plan_retirement(places, {places.config: editor.text})
+    print_lines(retirement.require_no_readers(web_server_undo.edits, force=flags.force))
     action = f"Remove {name}"
     if flags.dry_run or not web_server_undo.confirm(SettingPrompter(), action, yes=flags.yes, force=flags.force):
         print("Nothing was changed.")

@@ -62,7 +62,7 @@ class SetupFlags:
     force: bool = flag(
         "force",
         False,
-        "With --undo: go back even to a certificate that clients reject, or while a service reads migrated files.",
+        "With --undo: go back even to a certificate that clients reject, or while a service reads the files.",
     )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -33,10 +32,10 @@ from acme_manager.agent.setup.migration.removal import require_reclaimable
 from acme_manager.agent.setup.migration.undo import (
     describe_migration,
     describe_migration_undo,
-    require_unused_exports,
     undo_migrations,
 )
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
+from acme_manager.agent.setup.retirement import list_export_sections, plan_retirement
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -81,8 +80,8 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     print_lines(_warn_about_restored_passwords(places, agent_files or {}))
     print_lines(web_server_undo.summary)
     print_lines(describe_migration_undo(places, selected_setups))
-    removed_folders = _list_removed_export_folders(places, agent_files or {})
-    require_unused_exports(places, selected_setups, removed_folders, force=flags.force)
+    retirement = plan_retirement(places, agent_files or {})
+    print_lines(retirement.require_no_readers(web_server_undo.edits, force=flags.force))
     if flags.dry_run:
         print("Nothing was changed.")
         return 0
@@ -266,7 +265,7 @@ def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mappi
     config = _load_valid_config(places)
     if not (restored_text and config):
         return
-    exports = _read_exports(restored_text)
+    exports = list_export_sections(load_yaml_text(restored_text) or {})
     passwords = {str(Path(export["folder"])): str(export.get("format_password") or "") for export in exports}
     for service in list_local_services(config):
         if service.key in passwords and passwords[service.key] != service.settings.format_password:
@@ -275,19 +274,6 @@ def _warn_about_restored_passwords(places: AgentInstallation, agent_files: Mappi
                 "reload command. Put that password into the service's configuration first, or the service can't "
                 "open the keystore."
             )
-
-
-def _read_exports(config_text: str) -> Sequence[Mapping[str, Any]]:
-    entries = filter(None, (load_yaml_text(config_text) or {}).get("certificate") or ())
-    return [export for entry in entries for export in entry.get("exports") or () if export]
-
-
-def _list_removed_export_folders(places: AgentInstallation, agent_files: Mapping[Path, str | None]) -> set[Path]:
-    config = _load_valid_config(places)
-    if config is None or places.config not in agent_files:
-        return set()
-    remaining = {Path(export["folder"]) for export in _read_exports(agent_files[places.config] or "")}
-    return _list_export_folders(config) - remaining
 
 
 def _describe_setup(places: AgentInstallation, setup: UndoableHostSetup) -> str:

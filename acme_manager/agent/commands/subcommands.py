@@ -34,6 +34,7 @@ from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
@@ -56,7 +57,6 @@ from acme_manager.agent.state.matching import (
 )
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
 from acme_manager.common.errors import AcmeManagerError, InputRejected, NotFound
 from acme_manager.domain.acme_server.client_guides import (
     find_acme_client_guide,
@@ -67,6 +67,8 @@ from acme_manager.domain.certificates.certificate import Certificate, stored_cer
 from acme_manager.domain.certificates.names import clean_pasted_name, parse_san_leniently
 
 Names = Sequence[str]
+ListPossibleUses = Callable[[Collection[Path]], Sequence[str]]
+"""Returns a line for each reader of some files, or for the reason why the readers are unknown. Blocks."""
 CertificateT = TypeVar("CertificateT", bound=Certificate | CertificateStateEntry)
 
 _NOT_INSTALLED_YET = (
@@ -89,7 +91,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
     runner: AgentRunner
 
     async def run(self, command: str, names: Names) -> int:
-        """Run a subcommand from agent/cli/commands.py or, without one, the action of `--import` or `--dry-run`."""
+        """Run a subcommand other than `delete` or, without one, the action of `--import` or `--dry-run`."""
         if not command and self._flags.import_from:
             from acme_manager.agent.commands.adopt import run_import_command  # noqa: PLC0415 rarely used
 
@@ -315,7 +317,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                     print_result(certificate_identity(certificate), "revoked and deleted", {})
         return OK
 
-    async def delete(self, names: Names) -> int:
+    async def delete(self, names: Names, list_uses: ListPossibleUses) -> int:
         """Delete certificates on the server and their files on this host, even if they are still configured."""
         config = self._load_config_or_default()
         state_file = await open_state_file(config.common, read_only=self._flags.dry_run)
@@ -340,7 +342,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             executor = PlanExecutor(context=context)
             with open_result_printer(as_json=self._flags.json) as print_result:
                 problems = [
-                    await self._confirm_and_delete_certificate(executor, identity, on_server, print_result)
+                    await self._confirm_and_delete_certificate(executor, identity, on_server, list_uses, print_result)
                     for identity in selected
                 ]
             hooks = HookRunner(context=context, environ=self.runner.environ)
@@ -351,7 +353,12 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         return COMMAND_FAILED if hooks.list_post_command_errors() else OK
 
     async def _confirm_and_delete_certificate(
-        self, executor: PlanExecutor, identity: str, on_server: Mapping[str, Certificate], print_result: PrintResult
+        self,
+        executor: PlanExecutor,
+        identity: str,
+        on_server: Mapping[str, Certificate],
+        list_uses: ListPossibleUses,
+        print_result: PrintResult,
     ) -> str:
         """Delete one certificate after confirmation, and return the error; empty on success."""
         if self._flags.pull_only and identity in on_server:
@@ -362,17 +369,19 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         common = executor.context.common
         entries = executor.context.state_file.entries
         files = get_certificate_paths(common, identity).list_public_paths() if common.certificate_dir else ()
-        config_location = await trio.to_thread.run_sync(find_config_file_referencing, files)
-        if config_location == SEARCH_TIMED_OUT:
-            problem = f"{identity} was not deleted: {SEARCH_TIMED_OUT}. Run this command again"
-            print(problem)
-            return problem
-        if config_location:
+        configured = executor.context.config.certificates_by_identity.get(identity)
+        exports = configured.exports if configured and self._flags.remove_entry else ()
+        exported = [export.folder / name for export in exports for name in list_export_file_names(export)]
+        uses = await trio.to_thread.run_sync(list_uses, [*files, *exported, *(export.folder for export in exports)])
+        if uses:
             replaced_by = entries[identity].replaced_by if identity in entries else ""
             replacement = f"the files of '{replaced_by}'" if replaced_by else "another certificate"
-            problem = (
-                f"{identity} was not deleted: {config_location} refers to its files, and the service would not "
-                f"start without them. Configure the service to use {replacement} first"
+            problem = "\n".join(
+                [
+                    f"{identity} was not deleted, because a service may still need its files:",
+                    *(f"  {use}" for use in uses),
+                    f"Configure any such service to use {replacement} first. Then run this command again",
+                ]
             )
             print(problem)
             return problem
@@ -380,7 +389,6 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         if identity in on_server:
             await _print_other_hosts_using(executor.context.server_client, on_server[identity])
         outcome = "revoked and deleted" if revoke else "deleted"
-        configured = executor.context.config.certificates_by_identity.get(identity)
         await self._remove_entry_if_requested(configured, dry_run=True)  # fail before anything is deleted
         if self._flags.dry_run:
             print_result(identity, f"would be {outcome}", {})

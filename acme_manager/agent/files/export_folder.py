@@ -44,6 +44,7 @@ _FILE_NAMES = {
     CertificateFileFormat.JKS: "keystore.jks",
     CertificateFileFormat.DER: "cert.der",
 }
+CERTIFICATE_FILE_NAMES = (_KEY_FILE_NAME, *_FILE_NAMES.values())
 _CAS_FILE_NAME = "ca.pem"
 _CRL_FILE_NAME = "crl.pem"
 # No intermediates: FreeRADIUS with `check_all_crl`, as earlier releases set it up, would refuse their clients.

@@ -39,8 +39,8 @@ def check_container_target(engine: str, install_command: str, renew: Callable[[]
         return _fetch_served_certificate() != first_certificate
 
     wait_until(f"the container of {engine} serves the renewed certificate", serves_renewal)
-    run(agent, "setup", "--undo", "--all", "--yes")
     run(engine, "rm", "--force", _NAME)
+    run(agent, "setup", "--undo", "--all", "--yes")
     shutil.rmtree(_FOLDER)
     shutil.rmtree("/var/lib/acme-manager-client")
 

@@ -171,7 +171,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
         for target in alone_first:
             set_up_unconfigured_service(host, target)
             host.renew_and_expect_handshakes(*CASES[target].endpoints)
-            machine.run("acme-manager-client setup --undo --yes; [ ! -e /etc/acme-manager/token ]")
+            machine.run("acme-manager-client setup --undo --yes --force; [ ! -e /etc/acme-manager/token ]")
             machine.run("rm -r /var/lib/acme-manager-client")
             closing_check.allow(
                 "old_served",
@@ -195,7 +195,10 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
         (entry,) = yaml.safe_load(machine.run("cat /etc/acme-manager/client-config.yml"))["certificate"]
         hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
         restart_hooks = [hooks["app"], hooks["shop"]]
-        machine.run(f"acme-manager-client setup --undo --all --yes; [ ! -e {DROP_INS}/exports.conf ]")
+        refusal = machine.run("set +e; acme-manager-client setup --undo --all --yes 2>&1; [ $? = 1 ]")
+        for file in ("postfix/main.cf", "dovecot/local.conf", "system/plain.service", "system/container-app.service"):
+            assert re.search(rf"{file}:\d+: ", refusal), refusal
+        machine.run(f"acme-manager-client setup --undo --all --yes --force; [ ! -e {DROP_INS}/exports.conf ]")
 
         machine.run("systemctl stop shop container-app")
         for hook in restart_hooks:

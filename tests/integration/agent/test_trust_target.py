@@ -67,5 +67,8 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
 
         machine.run("acme-manager-client service change nginx-clients --folder=/etc/moved --yes; ls /etc/moved/crl.pem")
         assert "installed in /etc/ssl/" in machine.run("acme-manager-client setup --undo --yes")
+        refusal = machine.run("set +e; acme-manager-client service remove nginx-clients --yes 2>&1; [ $? = 1 ]")
+        assert "/etc/nginx/clients.conf:" in refusal
+        machine.run(": >/etc/nginx/clients.conf")
         assert "misses new revocations" in machine.run("acme-manager-client service remove nginx-clients --yes")
         machine.run("acme-manager-client setup --undo --all --yes; [ ! -e /etc/acme-manager/token ]")

@@ -4,8 +4,11 @@ import os
 
 import pytest
 
+from acme_manager.agent.cli import certificate_delete
+from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.verification import services
 from acme_manager.domain.certificates import chain
+from tests.support.fork_server import NO_SERVICE_CONFIGS
 
 
 @pytest.fixture(autouse=True)
@@ -13,6 +16,8 @@ def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the test machine's services and containers from the agent."""
     monkeypatch.setattr("acme_manager.agent.config.warnings._find_mounted_versions", set)
     monkeypatch.setattr(services, "find_tcp_listeners", list)
+    monkeypatch.setattr(survey, "detect_web_servers", dict)
+    monkeypatch.setattr(certificate_delete, "_HOST_ROOT", NO_SERVICE_CONFIGS)
 
 
 @pytest.fixture(autouse=True)

@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent import run
+from acme_manager.agent.cli.certificate_delete import list_possible_uses
+from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
@@ -284,6 +287,12 @@ class Host:
 
     async def run(self, *, forced: bool = False, cleanup: bool = False, **flags: Any) -> AgentRunResult:
         return await self.runner(**flags).plan_and_apply(forced=forced, cleanup=cleanup)
+
+    async def delete(self, *names: str, **flags: Any) -> int:
+        """Run the command `delete`, which searches the host's folder for the readers of files."""
+        runner = self.runner(**{"yes": True, **flags})
+        list_uses = partial(list_possible_uses, self.folder, Path(runner.flags.config_path))
+        return await AgentSubcommands(runner=runner).delete(names, list_uses)
 
     def only_with(self, identity: str) -> str:
         """Return a command that fails with every version of a certificate but the present one."""

@@ -182,11 +182,11 @@ async def test_search_timeout_keeps_the_files_and_blames_no_service(
     host.configure(OWN, INSTALL)
     await run_actions(host)
     host.configure(OWN)
-    for module in ("phases.inspection", "commands.subcommands"):
-        monkeypatch.setattr(f"acme_manager.agent.{module}.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
+    monkeypatch.setattr("acme_manager.agent.setup.inventory.readers.search_references", lambda *_: ([], False))
+    monkeypatch.setattr("acme_manager.agent.phases.inspection.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
     assert "timed out: the next run searches again" in (await host.run()).problems[0]
-    assert await AgentSubcommands(runner=host.runner(yes=True)).run("delete", ["shared"]) == INCOMPLETE
-    assert "timed out. Run this command again" in capsys.readouterr().out
+    assert await host.delete("shared") == INCOMPLETE
+    assert "did not finish" in capsys.readouterr().out
     assert host.text("shared.key")
 
 
@@ -195,11 +195,13 @@ async def test_subcommands_leave_the_certificate_on_the_server(host: Host) -> No
     host.configure(INSTALL)
     await run_actions(host)
     subcommands = AgentSubcommands(runner=host.runner(yes=True))
-    for command in ("renew", "revoke", "delete"):
+    for command in ("renew", "revoke"):
         with pytest.raises(InputRejected, match="only installs shared"):
             await subcommands.run(command, ["shared"])
+    with pytest.raises(InputRejected, match="only installs shared"):
+        await host.delete("shared")
     host.configure()
-    assert await subcommands.run("delete", ["shared"]) == OK
+    assert await host.delete("shared") == OK
     assert not (host.certificates / "shared.crt").exists()
     assert not host.server.calls
 
@@ -293,9 +295,9 @@ async def test_reported_command_retires_a_deleted_certificate(
     path = host.folder / "client-config.yml"
     before = path.read_text()
     flags = {"yes": True} if files_deleted_first else {"dry_run": True, "remove_entry": True}
-    assert await AgentSubcommands(runner=host.runner(**flags)).run("delete", [name]) == OK
+    assert await host.delete(name, **flags) == OK
     assert path.read_text() == before
-    assert await AgentSubcommands(runner=host.runner(yes=True, remove_entry=True)).run("delete", [name]) == OK
+    assert await host.delete(name, remove_entry=True) == OK
     assert not (host.certificates / f"{name}.crt").exists()
     assert await run_actions(host) == ["keep"] * len(others)
     assert not host.server.reports[-1].get("undone")
@@ -307,5 +309,5 @@ async def test_nothing_is_deleted_if_another_entry_depends_on_the_entry(host: Ho
     host.configure({**REQUEST, "formats": formats}, {**OWN, "formats": formats})
     await run_actions(host)
     with pytest.raises(InputRejected, match="anchor"):
-        await AgentSubcommands(runner=host.runner(yes=True, remove_entry=True)).run("delete", ["shared"])
+        await host.delete("shared", remove_entry=True)
     assert await run_actions(host) == ["keep", "keep"]

@@ -23,7 +23,12 @@ def read_settings_text(path: Path) -> str:
     content = read_small_file_or_empty(path)
     if b"\0" in content or content.startswith(b"-----BEGIN"):
         return ""
-    return _COMMENT_LINE.sub("", re.sub(r"\r\n?", "\n", content.decode("utf-8-sig", "replace")))
+    return strip_comment_lines(content.decode("utf-8-sig", "replace"))
+
+
+def strip_comment_lines(text: str) -> str:
+    """Return a text with empty lines in place of its comment lines, so that the other lines keep their numbers."""
+    return _COMMENT_LINE.sub("", re.sub(r"\r\n?", "\n", text))
 
 
 def read_chain(path: Path) -> Sequence[x509.Certificate]:

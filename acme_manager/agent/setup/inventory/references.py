@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from threading import Event, Thread
 
 import attrs
 
-from acme_manager.agent.setup.inventory.host_files import read_settings_text
+from acme_manager.agent.setup.inventory.host_files import read_settings_text, strip_comment_lines
 from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.verification.listeners import TcpListener, find_tcp_listeners, read_process_file
@@ -23,7 +23,7 @@ _APPLICATION_FOLDERS = ("opt", "srv")  # these can be huge, so only some files a
 _MAX_APPLICATION_DEPTH = 2
 _APPLICATION_SUFFIXES = (".cfg", ".conf", ".env", ".ini", ".properties", ".sh", ".toml", ".xml", ".yaml", ".yml")
 _CERTIFICATE_SUFFIXES = (".pem", ".crt", ".cer", ".cert", ".key", ".pfx")
-_RELEVANT_TEXT = re.compile(r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates")
+_RELEVANT_TEXT = r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates"
 _ABSOLUTE_PATH = re.compile(r"(?:(?<![\w.@+/*}-])|(?<=file://))(?P<path>/[\w.@+*-][\w.@+*/-]{0,1000})(?P<mount>:/)?")
 _POLICY_FOLDERS = frozenset({"apparmor.d", "selinux"})  # these name files without reading them
 _MAIL_SERVICES = frozenset({"postfix", "dovecot"})
@@ -49,14 +49,36 @@ class PathReference:
         return Path(os.path.realpath(self.path))
 
 
-def search_references(root: Path) -> tuple[Sequence[PathReference], bool]:
+@attrs.frozen(kw_only=True, eq=False)
+class SearchScope:
+    """What a search covers besides the usual paths and places. The mappings' keys have their links resolved."""
+
+    folders: Collection[str] = ()  # every path that contains one of these folders is a reference
+    service_by_file: Mapping[str, str] = attrs.field(factory=dict)  # further files to read, wherever they are
+    planned_texts: Mapping[str, str] = attrs.field(factory=dict)  # replace the files' present texts
+    relevant_text: re.Pattern[str] = attrs.field(init=False)
+
+    @relevant_text.default
+    def _compile_relevant_text(self) -> re.Pattern[str]:
+        return re.compile("|".join([_RELEVANT_TEXT, *map(re.escape, self.folders)]))
+
+    def read_text(self, file: Path) -> str:
+        """Return a file's planned or present text, without comment lines."""
+        planned_text = self.planned_texts.get(os.path.realpath(file)) if self.planned_texts else None
+        return read_settings_text(file) if planned_text is None else strip_comment_lines(planned_text)
+
+
+_USUAL_SCOPE = SearchScope()
+
+
+def search_references(root: Path, scope: SearchScope = _USUAL_SCOPE) -> tuple[Sequence[PathReference], bool]:
     """Return the references, and whether the search has finished in time. A network drive can block forever."""
     references = list[PathReference]()
     finished = Event()
 
     def search() -> None:
-        references.extend(_search_processes(root))
-        references.extend(_search_files(root))
+        references.extend(_search_processes(root, scope))
+        references.extend(_search_files(root, scope))
         finished.set()
 
     thread = Thread(target=search, daemon=True)
@@ -71,16 +93,20 @@ def get_service_name(listener: TcpListener) -> str:
     return "postfix" if listener.program == "master" else str(listener)
 
 
-def _search_files(root: Path) -> Iterator[PathReference]:
+def _search_files(root: Path, scope: SearchScope) -> Iterator[PathReference]:
+    for path, service in sorted(scope.service_by_file.items()):
+        yield from _find_paths(scope.read_text(Path(path)), _build_user(service, path), scope)
     mail_settings = read_effective_mail_settings(root)
     for name in (*_CONFIG_FOLDERS, *_APPLICATION_FOLDERS):
         for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
+            if scope.service_by_file and os.path.realpath(file) in scope.service_by_file:
+                continue
             folder_name = file.relative_to(root / name).parts[0]
             service = file.name if folder_name.startswith(("systemd", "default", "sysconfig", "cron")) else folder_name
             is_script = name in _SCRIPT_FOLDERS or folder_name.startswith(("cron.", "crontab"))
             user = FileUser(service=service, location=str(file)) if is_script else _build_user(service, str(file))
             if not file.name.endswith(_CERTIFICATE_SUFFIXES):
-                yield from _find_paths(mail_settings.get(file, read_settings_text(file)), user)
+                yield from _find_paths(mail_settings.get(file, scope.read_text(file)), user, scope)
             elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises
                 yield PathReference(file, user)  # the service may read the link by default, or by a relative path
 
@@ -97,7 +123,7 @@ def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
         yield from (Path(folder, name) for name in sorted(selected))
 
 
-def _search_processes(root: Path) -> Iterator[PathReference]:
+def _search_processes(root: Path, scope: SearchScope) -> Iterator[PathReference]:
     if not (root / "proc/self").exists():
         return
     for service, listener in {get_service_name(listener): listener for listener in find_tcp_listeners()}.items():
@@ -110,15 +136,15 @@ def _search_processes(root: Path) -> Iterator[PathReference]:
             words = settings.decode(errors="replace").split("\0")
             # A service that a hook has restarted inherits the hook's variables.
             text = "\n".join(word for word in words if not word.startswith(("RENEWED_", "PWD=", "OLDPWD=")))
-            yield from _find_paths(text, _build_user(service, "arguments or variables"))
+            yield from _find_paths(text, _build_user(service, "arguments or variables"), scope)
 
 
 def _build_user(service: str, location: str) -> FileUser:
     return FileUser(service=service, location=location, target="mail" if service in _MAIL_SERVICES else "files")
 
 
-def _find_paths(text: str, user: FileUser) -> Iterator[PathReference]:
-    if _RELEVANT_TEXT.search(text):
+def _find_paths(text: str, user: FileUser, scope: SearchScope) -> Iterator[PathReference]:
+    if scope.relevant_text.search(text):
         for path, mount in dict.fromkeys(_ABSOLUTE_PATH.findall(text)):
-            if _RELEVANT_TEXT.search(path):
+            if scope.relevant_text.search(path):
                 yield PathReference(Path(path), user, is_mount=bool(mount))

@@ -10,7 +10,7 @@ import attrs
 
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.setup.new_host import list_running_config_files
-from acme_manager.agent.setup.web_servers.change import PlannedConfigFiles, WebServerDriver
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -34,10 +34,10 @@ class WebServerSites:
         return config_file.is_relative_to(self.folder) and os.path.realpath(config_file) not in self.loaded_files
 
 
-def read_web_server_sites(name: str, server: WebServerDriver) -> WebServerSites:
-    """Read the configuration that setup would edit. Raises AcmeManagerError."""
+def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[ConfigFileEdit] = ()) -> WebServerSites:
+    """Read the configuration that setup would edit, as it is after `edits`. Raises AcmeManagerError."""
     server.require_safe_to_run(())
-    files = PlannedConfigFiles()
+    files = PlannedConfigFiles(edits)
     listeners = server.read_listeners(files, NewCertificate(names=(), paths=[os.devnull]))
     certificate_files = {
         certificate.path

@@ -17,6 +17,7 @@ from acme_manager.agent.setup.inventory.jobs import find_scheduled_jobs
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.references import SEARCH_TIMEOUT_SECONDS, PathReference, search_references
 from acme_manager.agent.setup.inventory.sites import WebServerSites, read_web_server_sites
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -39,12 +40,11 @@ class HostSurvey:
     def __init__(self, places: AgentInstallation) -> None:
         root = places.path.absolute()
         self.read_chain = functools.cache(read_chain)
-        self.problems = list[str]()
-        self.web_servers = list(self._read_web_servers(root))
+        self.web_servers, self.problems = read_web_servers(root)
         found, self.is_complete = search_references(root)
         if not self.is_complete:
             self.problems.append(SEARCH_INCOMPLETE)
-        of_sites = [PathReference(file, sites.user) for sites in self.web_servers for file in sites.certificate_files]
+        of_sites = list_site_references(self.web_servers)
         used_files = [reference.path for reference in (*of_sites, *found)]
         self.client_certificates = [
             replace(certificate, names=sorted(LeafCertificate.from_certificate(leaf).names))
@@ -99,15 +99,25 @@ class HostSurvey:
             web_users.append(replace(sites.user, location=format_truncated_name_list(files)))
         return [*web_users, *other_users]
 
-    def _read_web_servers(self, root: Path) -> Iterator[WebServerSites]:
-        for name, server in detect_web_servers().items():
-            try:
-                sites = read_web_server_sites(name, server)
-            except AcmeManagerError as error:
-                self.problems.append(f"the sites of {server.kind.name} can't be read: {error}")
-                continue
-            if sites.folder.is_relative_to(root):
-                yield sites
+
+def read_web_servers(root: Path, edits: Sequence[ConfigFileEdit] = ()) -> tuple[list[WebServerSites], list[str]]:
+    """Return the sites of this host's web servers after some edits, and why the other sites can't be read."""
+    web_servers = []
+    problems = []
+    for name, server in detect_web_servers().items():
+        try:
+            sites = read_web_server_sites(name, server, edits)
+        except AcmeManagerError as error:
+            problems.append(f"the sites of {server.kind.name} can't be read: {error}")
+            continue
+        if sites.folder.is_relative_to(root):
+            web_servers.append(sites)
+    return web_servers, problems
+
+
+def list_site_references(web_servers: Iterable[WebServerSites]) -> list[PathReference]:
+    """Return a reference for each certificate that a site serves."""
+    return [PathReference(file, sites.user) for sites in web_servers for file in sites.certificate_files]
 
 
 def _read_client_certificates(root: Path, used_files: Sequence[Path]) -> Iterator[ClientCertificate]:

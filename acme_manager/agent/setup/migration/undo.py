@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterator, Sequence
-from pathlib import Path
 
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
-from acme_manager.agent.setup.inventory.references import search_references
-from acme_manager.agent.setup.inventory.survey import is_below_any
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.removal import reclaim_from_old_clients
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import Migration, load_migrations
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-
-_GENERAL_REVERT_INSTRUCTION = "Restore the previous paths, and reload the service."
-_REVERT_INSTRUCTIONS = {  # for the lines that the target `mail` prints
-    "postfix": (
-        "If smtpd_tls_cert_file still names the old certificate, run `postconf -X smtpd_tls_chain_files`. Otherwise "
-        "restore the previous paths. Then run `postfix reload`."
-    ),
-    "dovecot": "Remove the lines that you added there, or restore their previous paths. Then run `doveadm reload`.",
-}
 
 
 def describe_migration(places: AgentInstallation, setup: UndoableHostSetup) -> str:
@@ -59,32 +46,6 @@ def describe_migration_undo(places: AgentInstallation, setups: Sequence[Undoable
             if user.target and certificate.is_in_use:
                 old_file = certificate.candidate.file or "its previous certificate"
                 yield f"After the undo, {user.service} must use {old_file} again."
-
-
-def require_unused_exports(
-    places: AgentInstallation, setups: Sequence[UndoableHostSetup], folders: Collection[Path], *, force: bool
-) -> None:
-    """Raise Conflict if a service reads these folders, which nothing renews or monitors after a migration's undo."""
-    if force or not (folders and _list_migrations(places, setups)):
-        return
-    references, _ = search_references(places.path.absolute())
-    real_folders = [os.path.realpath(folder) for folder in folders]
-    readers = {
-        reference.user: reference.path
-        for reference in references
-        if is_below_any(reference.real_path, real_folders)
-        and not Path(reference.user.location).is_relative_to(places.config.parent.absolute())
-    }
-    if not readers:
-        return
-    lines = ["nothing was changed, because these services read files that would no longer be renewed:"]
-    for user, path in readers.items():
-        lines.append(f"  {user} reads {path}. {_REVERT_INSTRUCTIONS.get(user.service, _GENERAL_REVERT_INSTRUCTION)}")
-    lines.append(
-        "Then run this command again. If the old certificate has expired, add --force instead, and renew that "
-        "certificate before you switch the services"
-    )
-    raise Conflict("\n".join(lines))
 
 
 def undo_migrations(

@@ -22,6 +22,7 @@ from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets import local, local_owners
+from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -372,6 +373,40 @@ def test_each_removal_leaves_the_other_services_and_the_files(machine: Machine, 
     machine.run("setup --undo --all --yes")
     assert machine.config == before
     assert "problems" not in machine.run("service change db --yes")
+
+
+@pytest.mark.parametrize(
+    ("service", "setting"),
+    [
+        ("db", "keystore = {root}/db/keystore.jks"),
+        ("app", "volumes: [{root}/app:/certs:ro]"),
+        ("other", "key = {root}/certificates/other.key"),
+        ("other", "key = {root}/linked.key"),
+    ],
+)
+def test_removal_needs_force_while_a_service_reads_the_files(machine: Machine, service: str, setting: str) -> None:
+    before = machine.config
+    (machine.root / "linked.key").symlink_to(machine.root / "certificates/other.key")
+    setting = setting.format(root=machine.root)
+    write(machine.root, {"etc/shop/shop.conf": f"# {setting}\n{setting}\n"})
+    output = machine.run(f"service remove {service} --yes", 1)
+    assert (re.findall(r"shop.conf:(\d+): shop reads", output), machine.config) == (["2"], before)
+    machine.run("service remove site --yes")  # the certificate stays for its exports
+    assert "shop.conf:2" in machine.run(f"service remove {service} --yes --force")
+    assert service not in machine.list_services()
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_undo_of_an_install_command_is_refused_while_a_service_reads_the_files(machine: Machine, is_valid) -> None:
+    machine.install("--target=files --folder={root}/new")
+    settings = "etc/shop/shop.conf"
+    write(machine.root, {settings: f"key = {machine.root}/new/privkey.pem\nca = {machine.root}/app/fullchain.pem"})
+    if not is_valid:
+        AgentInstallation(machine.root).config.write_text(machine.config.replace("timeout: 77", "timeout: never"))
+    assert re.findall(r"shop.conf:(\d+)", machine.run("setup --undo --yes", 1)) == ["1"]
+    write(machine.root, {settings: f"key = {machine.root}/app/privkey.pem"})
+    machine.run("setup --undo --yes")
+    assert f"{machine.root}/new" not in machine.config
 
 
 @pytest.mark.parametrize(

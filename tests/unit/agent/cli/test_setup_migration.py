@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,11 +20,13 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory import readers
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.migration.blocked_renewals import find_blocked_renewals
 from acme_manager.agent.setup.migration.state import Migration, lock_migrations
 from acme_manager.agent.setup.targets import local_questions
 from acme_manager.agent.state.state_file import open_state_file
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import MigrationState, OrderState, SelectedCertificate
 from tests.unit.agent.certbot_files import write
@@ -378,6 +381,50 @@ def test_undo_refuses_expired_files(host):
     files = host.read_files()
     assert (host.setup("--undo", "--yes"), host.read_files()) == (1, files)
     assert "expired" in host.output
+
+
+@pytest.mark.exhaustive
+def test_undo_and_removal_are_refused_while_a_renamed_or_copied_site_reads_the_files(host):
+    original = host.read_files()
+    assert host.migrate() == 0
+    main_file = host.sites.with_name("nginx.conf")
+    main_file.write_text(f"http {{ include {host.sites}*; include {host.root}/home/*.conf; }}")
+    text = host.sites.read_text()
+    line = next(number for number, line in enumerate(text.splitlines(), 1) if "le/b.test.fullchain" in line)
+    for name, is_renamed in (("etc/nginx/sites.conf", True), ("etc/nginx/sites.bak", False), ("home/a.conf", False)):
+        write(host.root, {name: text})
+        if is_renamed:
+            host.sites.unlink()
+        files = host.read_files()
+        host.events.clear()
+        for flags in ((), ("--all",), ("--dry-run",)):
+            assert host.setup("--undo", "--yes", *flags) == 1
+            assert f"{host.root / name}:{line}: nginx reads" in host.output
+            assert f"{host.sites}:" not in host.output, "the undo would revert that file"
+        with pytest.raises(Conflict, match=f"{name}:{line}: nginx reads .*le/b.test.fullchain"):
+            remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True))
+        assert (host.read_files(), host.events) == (files, [])
+        (host.root / name).replace(host.sites)
+
+    main_file.write_text(original[main_file])
+    unloaded_copy = host.sites.with_name("unused")
+    unloaded_copy.write_text(text)
+    expect_undo(host, original | {unloaded_copy: text})
+
+
+@pytest.mark.exhaustive
+def test_undo_needs_force_after_an_incomplete_search(host, monkeypatch):
+    original = host.read_files()
+    assert host.migrate() == 0
+    files = host.read_files()
+    for function, result in (("search_references", ([], False)), ("read_web_servers", ([], ["unreadable sites"]))):
+        with monkeypatch.context() as patches:
+            patches.setattr(readers, function, Mock(return_value=result))
+            assert (host.setup("--undo", "--yes"), host.read_files()) == (1, files)
+            assert "it is unknown whether" in host.output
+    monkeypatch.setattr(readers, "search_references", lambda *_: ([], False))
+    assert (host.setup("--undo", "--yes", "--force"), host.read_files()) == (0, original)
+    assert "Warning: it is unknown whether" in host.output
 
 
 @pytest.mark.exhaustive

@@ -15,6 +15,7 @@ from acme_manager.agent.commands.subcommands import AgentSubcommands, Confirmati
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.common.errors import NotFound
+from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -23,10 +24,6 @@ WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
 OTHER: dict[str, Any] = {"domain": "other.example.com", "issuer": "ca", "name": "other"}
 NAME = "ca/www.example.com"
 RECORD = ".acme-manager-client.json"
-
-
-async def delete(host: Host, *names: str, **flags: Any) -> int:
-    return await AgentSubcommands(runner=host.runner(**{"yes": True, **flags})).run("delete", names)
 
 
 @pytest.mark.exhaustive
@@ -42,7 +39,7 @@ async def test_delete_removes_the_last_certificate_from_server_and_host(
     assert f"run: acme-manager-client delete {NAME}" in capsys.readouterr().out
     (undone,) = host.server.reports[-1]["undone"]  # so that the server can send a notification
     assert undone.startswith(f"{NAME}: not deleted automatically, because the configuration lists no certificates")
-    assert await delete(host, NAME) == OK
+    assert await host.delete(NAME) == OK
     assert host.server.calls == ["create", "delete"]
     files = [path for path in host.certificates.rglob("*") if not (path.is_dir() or ".retained" in path.parts)]
     assert [path.name for path in files] == [RECORD]
@@ -87,12 +84,12 @@ async def test_files_stay_until_the_service_config_references_the_replacement(
     await host.run()
     host.configure(WWW | {"name": "web"})
     assert f"run: acme-manager-client delete {NAME}" in str((await host.run()).problems)
-    assert await delete(host, NAME) == INCOMPLETE
-    advice = re.search(rf"{settings} refers to .* use the files of '(.+)' first", capsys.readouterr().out)
+    assert await host.delete(NAME) == INCOMPLETE
+    advice = re.search(rf"{settings}:1: .*\n.* use the files of '(.+)' first", capsys.readouterr().out)
     assert advice
     assert NAME in host.server.stored
     settings.write_text(settings.read_text().replace(NAME, advice[1]))
-    assert await delete(host, NAME) == OK
+    assert await host.delete(NAME) == OK
     assert settings.read_text().endswith(f"{host.certificates}/web.crt\n")
     assert (host.certificates / "web.crt").exists()
 
@@ -122,12 +119,27 @@ async def test_files_referenced_by_a_service_are_renewed_even_if_unconfigured(
     assert [path.suffix for path in chain.parent.iterdir()] == [".crt", ".key"]
 
 
+async def test_entry_stays_while_a_service_reads_its_export(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    host.configure(WWW | {"exports": [{"folder": str(host.folder / "tls")}]})
+    await host.run()
+    write(host.folder, {"etc/shop/shop.conf": f"\nkey = {host.folder}/tls/privkey.pem\n"})
+    assert await host.delete(NAME, remove_entry=True) == INCOMPLETE
+    assert "shop.conf:2: shop reads" in capsys.readouterr().out
+    assert NAME in host.server.stored
+
+
+async def test_links_of_the_agent_below_etc_are_no_readers(host: Host) -> None:
+    host.configure(WWW, certificate_dir=str(host.folder / "etc/certificates"))
+    await host.run()
+    assert await host.delete(NAME) == OK
+
+
 async def test_delete_accepts_several_names_and_revokes_if_configured(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     host.configure(WWW, OTHER, revoke_on_delete=True)
     await host.run()
-    assert await delete(host, "https://WWW.example.com/", "other") == OK
+    assert await host.delete("https://WWW.example.com/", "other") == OK
     assert host.server.calls[2:] == ["revoke", "revoke"]
     output = capsys.readouterr().out
     assert f"{NAME} revoked and deleted" in output
@@ -146,10 +158,11 @@ async def test_json_output_is_one_document_separate_from_messages(
     assert [(certificate["certificate"], certificate["result"], certificate["serial"]) for certificate in renewed] == [
         (name, "renewed", host.server.stored[name].certificate.serial) for name in (NAME, "other")
     ]
-    for command, name, result in (("revoke", "other", "revoked and deleted"), ("delete", NAME, "deleted")):
-        assert await subcommands.run(command, (name,)) == OK
-        output = capsys.readouterr()
-        assert json.loads(output.out) == [{"certificate": name, "result": result}]
+    assert await subcommands.run("revoke", ("other",)) == OK
+    assert json.loads(capsys.readouterr().out) == [{"certificate": "other", "result": "revoked and deleted"}]
+    assert await host.delete(NAME, json=True) == OK
+    output = capsys.readouterr()
+    assert json.loads(output.out) == [{"certificate": NAME, "result": "deleted"}]
     assert f"still lists {NAME}" in output.err
     assert await AgentSubcommands(runner=host.runner()).run("list", ()) == OK
     out, err = capsys.readouterr()
@@ -162,17 +175,17 @@ async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
     host.configure(WWW, OTHER)
     await host.run()
     with pytest.raises(ConfirmationMissing, match="add --yes"):
-        await delete(host, NAME, yes=False)
+        await host.delete(NAME, yes=False)
     with pytest.raises(NotFound, match="no certificate 'nobody'"):
-        await delete(host, NAME, "nobody")
+        await host.delete(NAME, "nobody")
     with pytest.raises(NotFound, match="specify a certificate"):
-        await delete(host)
+        await host.delete()
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
     monkeypatch.setattr("builtins.input", lambda question: "other" if "Delete other?" in question else "no")
     with pytest.raises(ConfirmationMissing, match="was not changed"):
-        await delete(host, NAME, yes=False)
+        await host.delete(NAME, yes=False)
     assert len(host.server.stored) == 2
-    assert await delete(host, "other", yes=False) == OK
+    assert await host.delete("other", yes=False) == OK
     assert list(host.server.stored) == [NAME]
 
 
@@ -182,9 +195,9 @@ async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     await host.run(pull_only=True)
     with pytest.raises(ConfirmationMissing, match="still exists on the server"):
-        await delete(host, NAME, pull_only=True)
+        await host.delete(NAME, pull_only=True)
     host.server.stored.clear()
-    assert await delete(host, NAME, pull_only=True) == OK
+    assert await host.delete(NAME, pull_only=True) == OK
     assert not (host.folder / "puller" / f"{NAME}.crt").exists()
     assert host.server.calls == ["create"]
 
@@ -193,7 +206,7 @@ async def test_delete_without_a_config_removes_from_the_server(host: Host) -> No
     host.configure(WWW)
     await host.run()
     (host.folder / "client-config.yml").unlink()
-    assert await delete(host, NAME) == OK
+    assert await host.delete(NAME) == OK
     assert host.server.stored == {}
 
 
@@ -205,7 +218,7 @@ async def test_delete_keeps_unmanaged_files(host: Host, capsys: pytest.CaptureFi
     certificate.unlink()
     certificate.write_text(text)
     host.server.others = {"web1": "f"}
-    assert await delete(host, NAME) == OK
+    assert await host.delete(NAME) == OK
     assert certificate.exists()
     output = capsys.readouterr().out
     assert f"{NAME} is also used on these hosts: web1\n" in output
@@ -216,7 +229,7 @@ async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host
     host.configure(WWW, OTHER)
     await host.run()
     host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
-    assert await delete(host, NAME) == COMMAND_FAILED
+    assert await host.delete(NAME) == COMMAND_FAILED
     assert list(host.server.stored) == ["other"]
 
 

@@ -250,7 +250,7 @@ def test_unfinished_search_stops_nothing(host: Host, monkeypatch: pytest.MonkeyP
     host.add_lineage("a.test")
     released = Event()
     monkeypatch.setattr(references, "SEARCH_TIMEOUT_SECONDS", 0.01)
-    monkeypatch.setattr(references, "_search_files", lambda _: released.wait(60) and ())
+    monkeypatch.setattr(references, "_search_files", lambda *_: released.wait(60) and ())
     output = host.stop()
     released.set()
     assert "did not finish" in output
