@@ -199,6 +199,18 @@ class HostParams:
 
 
 @attrs.frozen(kw_only=True)
+class ReleaseParams:
+    """The body of POST `/api/v1/token/self/release`: the `uids` of the certificates that a host no longer installs.
+
+    `host` and `machine_id` are as in the host's reports.
+    """
+
+    uids: tuple[str, ...] = ()
+    host: str = ""
+    machine_id: str = ""
+
+
+@attrs.frozen(kw_only=True)
 class OperationParams:
     """The body of a bulk operation: filters that select certificates, and options.
 

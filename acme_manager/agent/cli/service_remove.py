@@ -96,6 +96,7 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
             file.unlink(missing_ok=True)
         if UnfinishedSetup.find_for_service(places, get_service_key(service)):
             places.unfinished_setup.unlink()
+        notes = [*notes, *retirement.release_access()]
     print_lines([*notes, f"\n{name} was removed.", *describe_unused_certificates(config, remaining)])
     problems = HostEnroller.for_enrolled_host(places).run_agent_once().problems  # reports the removal to the server
     if problems:

@@ -28,14 +28,13 @@ from acme_manager.agent.setup.agent_files import (
 )
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
-from acme_manager.agent.setup.migration.removal import require_reclaimable
 from acme_manager.agent.setup.migration.undo import (
     describe_migration,
     describe_migration_undo,
     undo_migrations,
 )
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
-from acme_manager.agent.setup.retirement import list_export_sections, plan_retirement
+from acme_manager.agent.setup.retirement import list_export_sections, plan_retirement, require_reinstallable
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -96,6 +95,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
         _revert_agent(places, agent_files or {}, selected_setups)
         config = _load_valid_config(places)
         notes = [*notes, *undo_migrations(places, selected_setups, earlier_setups, config, interruption)]
+        notes += retirement.release_access()  # last, as the server finds a migration's certificates by their grants
         undoes_install = not all(setup.metadata.description or setup.metadata.migration for setup in selected_setups)
         if undoes_install or _has_unfinished_service_changed(places, previous_config, config):
             places.unfinished_setup.unlink(missing_ok=True)
@@ -122,7 +122,7 @@ def _require_revertible_change(
             f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change SERVICE`"
         )
     if not force:
-        require_reclaimable(places, setup.metadata.removed_identity)
+        require_reinstallable(places, _load_valid_config(places), setup.metadata.removed_identity)
 
 
 def _forget_reverted_sites(config: AgentConfig, edits: Sequence[ConfigFileEdit]) -> None:

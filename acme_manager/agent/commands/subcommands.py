@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
+from acme_manager.agent.commands.access_release import HostAccess
 from acme_manager.agent.commands.dry_run import list_planned_changes
 from acme_manager.agent.commands.status import show_status
 from acme_manager.agent.commands.tables import (
@@ -395,6 +396,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             await trio.to_thread.run_sync(_print_files_to_remove, common, identity)
             return ""
         self._require_confirmation("revoke and delete" if revoke else "delete", identity)
+        access = await HostAccess.load(self.runner, common)
         action = StepAction.DELETE if identity in on_server else StepAction.REMOVE
         reason = "requested with the delete command"
         server_certificate = on_server.get(identity)
@@ -411,6 +413,11 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                     "nothing uses it"
                 )
         await self._remove_entry_if_requested(configured, dry_run=False)
+        state_entry = access.entries.get(identity)
+        was_installed = configured.install if configured else state_entry and state_entry.from_install_entry
+        if was_installed and (self._flags.remove_entry or not configured):
+            remaining = executor.context.config.certificates_by_identity.keys() - {identity}
+            print(await access.release([identity], remaining))
         if configured and not self._flags.remove_entry:
             only_installs = configured.install or self._flags.pull_only
             consequence = "reports a missing certificate" if only_installs else "requests the certificate again"

@@ -132,6 +132,11 @@ class ServerClient(FailoverClient):
         document = await self._send_write_request("POST", "/invitation/host", body, timeout=READ_TIMEOUT_SECONDS)
         return self._parse_response_document(_parse_host_enrollment, document)
 
+    async def release_certificates(self, uids: Collection[str], host: str) -> None:
+        """End the access of this host's token to certificates. Repeating the request changes nothing."""
+        body = {"uids": sorted(uids), "host": host, "machine_id": read_machine_id()}
+        await self._send_write_request("POST", "/token/self/release", body, timeout=READ_TIMEOUT_SECONDS)
+
     async def send_migration_request(self, path: str, params: object) -> MigrationStatus:
         """Send one of the messages of a host migration, and return the migration's status."""
         document = await self._send_write_request("POST", f"/invitation/migration{path}", msgspec.to_builtins(params))

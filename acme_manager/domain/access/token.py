@@ -12,7 +12,7 @@ import hashlib
 import hmac
 import math
 import secrets
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -251,6 +251,12 @@ class Token:
         unique = tuple({binding.uid: binding for binding in bindings}.values())
         keys = tuple(dict.fromkeys(binding.key for binding in unique)) or (f"{self.username}/",)
         return attrs.evolve(self, certificates=keys, stored_bindings=() if unique == _derive_bindings(keys) else unique)
+
+    def without_bindings(self, is_removed: Callable[[CertificateBinding], bool]) -> Token:
+        """Return the token without some of its bindings. A token that was never bound stays as it is."""
+        if not self.certificates:
+            return self
+        return self.with_bindings(binding for binding in self.bindings if not is_removed(binding))
 
     def with_added_certificates(self, refs: Iterable[Ref]) -> Token:
         """Return the token bound to further certificates, whose names and issuers its patterns repeat."""

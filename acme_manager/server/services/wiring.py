@@ -609,6 +609,7 @@ def _build_impact_analysis(
         archive=core.revocation.archive,
         csrs=core.orders.pending_csrs,
         audit=core.audit,
+        shared_keys=core.revocation.shared_keys,
     )
     side_effects = SideEffectFinder(
         unrevoked=core.revocation.unrevoked,

@@ -301,5 +301,8 @@ async def test_web_server_and_destinations_are_changed_and_removed(tmp_path: Pat
                 assert read_served_certificate() == second
 
             await run_service(host, "remove nas --yes")
-            await run_setup(host, "--undo --all")
+            token = await trio.Path(host.folder, "etc/acme-manager/token").read_text()
+            assert "can no longer download" in await run_setup(host, "--undo --all")
+            headers = {"Authorization": f"Bearer {token.strip()}"}
+            assert (await network.api.get("/api/v1/certificate/metadata", headers=headers)).json() == []
             assert (read_files(host, "etc/**/*"), host.site.read_text()) == ({}, PLAIN)

@@ -1,10 +1,13 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import Mock
 
 import pytest
 
 from acme_manager.agent.cli import certificate_delete
+from acme_manager.agent.commands import access_release
+from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.verification import services
 from acme_manager.domain.certificates import chain
@@ -18,6 +21,12 @@ def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "find_tcp_listeners", list)
     monkeypatch.setattr(survey, "detect_web_servers", dict)
     monkeypatch.setattr(certificate_delete, "_HOST_ROOT", NO_SERVICE_CONFIGS)
+
+
+@pytest.fixture(autouse=True)
+def no_server_for_removals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep an undo or a removal from connecting to the made-up server of a test. `host` has an in-memory server."""
+    monkeypatch.setattr(access_release, "open_server_client", Mock(side_effect=ServerUnavailable("no server")))
 
 
 @pytest.fixture(autouse=True)

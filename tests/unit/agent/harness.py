@@ -24,6 +24,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent import run
 from acme_manager.agent.cli.certificate_delete import list_possible_uses
+from acme_manager.agent.commands import access_release
 from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring.metrics import AgentMetrics
@@ -68,6 +69,8 @@ class Server:
     revoked: list[str] = attrs.field(factory=list)  # domains whose previous certificate an update revoked
     dismissed: list[str] = attrs.field(factory=list)  # domains of failed requests
     recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
+    released: set[str] = attrs.field(factory=set)  # UIDs of the certificates that the host can no longer read
+    release_error: Exception | None = None
     reports_versions: bool = True  # the Go program does not
     away: bool = False
     failing: bool = False  # to issue
@@ -91,7 +94,8 @@ class Server:
     async def list_certificates(self) -> Sequence[Certificate]:
         if self.away:
             raise ServerUnavailable("no server answered")
-        return [stored.certificate for stored in self.stored.values()]
+        certificates = (stored.certificate for stored in self.stored.values())
+        return [certificate for certificate in certificates if certificate.ref.uid not in self.released]
 
     async def list_issuers(self) -> Sequence[str]:
         return ["ca"]
@@ -141,6 +145,11 @@ class Server:
     async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         self.calls.append("revoke" if revoke else "delete")
         del self.stored[_identity(certificate)]
+
+    async def release_certificates(self, uids: Collection[str], _host: str) -> None:
+        if self.release_error:
+            raise self.release_error
+        self.released.update(uids)
 
     async def dismiss_failed_request(self, certificate: CertificateStateEntry) -> None:
         self.dismissed.append(certificate.domain)
@@ -337,5 +346,6 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         yield made.vault
 
     monkeypatch.setattr(run, "open_server_client", open_manager)
+    monkeypatch.setattr(access_release, "open_server_client", open_manager)
     monkeypatch.setattr(vault, "open_vault", open_vault)
     return made

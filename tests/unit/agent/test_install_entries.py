@@ -297,7 +297,9 @@ async def test_reported_command_retires_a_deleted_certificate(
     flags = {"yes": True} if files_deleted_first else {"dry_run": True, "remove_entry": True}
     assert await host.delete(name, **flags) == OK
     assert path.read_text() == before
+    assert not host.server.released
     assert await host.delete(name, remove_entry=True) == OK
+    assert files_deleted_first or host.server.released, "the grant would pass to a replacement"
     assert not (host.certificates / f"{name}.crt").exists()
     assert await run_actions(host) == ["keep"] * len(others)
     assert not host.server.reports[-1].get("undone")

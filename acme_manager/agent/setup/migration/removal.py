@@ -6,13 +6,11 @@ from collections.abc import Sequence
 
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals, stop_renewals
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import MigratedCertificate, load_migrations
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.common.errors import Conflict
 
 
 def return_to_old_client(places: AgentInstallation, identity: str, interruption: Interruption) -> Sequence[str]:
@@ -42,25 +40,6 @@ def return_to_old_client(places: AgentInstallation, identity: str, interruption:
             if renewal_obstacle:
                 lines.append(f"Warning for each other migrated certificate: {renewal_obstacle}")
     return lines
-
-
-def require_reclaimable(places: AgentInstallation, identity: str) -> None:
-    """Raise AcmeManagerError unless the server still has a certificate that an undo would take from its old client."""
-    returned = [
-        certificate
-        for migration in load_migrations(places).values()
-        for certificate in migration.certificates.values()
-        if certificate.is_returned and certificate.identity == identity
-    ]
-    if not returned:
-        return
-    readable = HostEnroller.for_enrolled_host(places).list_readable_certificates()
-    if {certificate.ref.uid for certificate in readable}.isdisjoint(item.selection.uid for item in returned):
-        raise Conflict(
-            f"the most recent change is the removal of {identity}, which can't be undone, because the server no "
-            "longer gives that certificate to this host. Nothing was changed. Restore the certificate on the server "
-            "first, or undo every setup on this host with `acme-manager-client setup --undo --all`"
-        )
 
 
 def reclaim_from_old_clients(

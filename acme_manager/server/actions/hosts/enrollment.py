@@ -9,6 +9,7 @@ from ipaddress import ip_address
 from itertools import islice
 from urllib.parse import urlsplit
 
+import attrs
 import msgspec
 import trio
 from msgspec.structs import replace
@@ -269,6 +270,15 @@ async def identify_enrolling_host(name: str, machine_id: str, token: Token | Non
         await current_services().hosts.changes.load_reports()
     users = current_services().hosts.token_users
     return EnrollingHost(name, token, machine_id, users.list_hosts(token), users.may_be_cloned(token, name, machine_id))
+
+
+async def identify_releasing_host(name: str, machine_id: str, token: Token) -> EnrollingHost:
+    """Return a host that gives up certificates. Any other host that reports with its token counts as a clone."""
+    hosts = current_services().hosts
+    await hosts.changes.load_reports()
+    host = await identify_enrolling_host(name, machine_id, token)
+    names = {row.report.delivering_host or row.report.host for row in hosts.token_users.list_current_reports(token)}
+    return attrs.evolve(host, is_cloned=host.is_cloned or bool(names - {name}))
 
 
 def audit_host_token(previous: Token | None, token: Token, creator: InstallCommandCreator | None) -> None:

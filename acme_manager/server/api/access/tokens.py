@@ -16,8 +16,10 @@ from acme_manager.common.errors import EditConflict, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import validate_host_name
+from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.request_bodies import ExtensionParams, RenewalParams, TokenParams
+from acme_manager.domain.request_bodies import ExtensionParams, ReleaseParams, RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.actions.access.owners import require_default_owner
 from acme_manager.server.actions.access.token_schemas import (
@@ -36,6 +38,7 @@ from acme_manager.server.actions.access.tokens import (
     list_unknown_issuers,
     token_matches_search,
 )
+from acme_manager.server.actions.hosts.enrollment import identify_releasing_host
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import (
     API_KEY_SCHEME,
@@ -50,6 +53,7 @@ from acme_manager.server.http_server.requests.auth import (
     describe_admin_route,
     has_bearer_authorization,
     parse_bearer_token,
+    require_agent_token,
     require_any_token,
     require_api_key,
 )
@@ -342,6 +346,29 @@ async def renew_token() -> Response:
     request.set_audit_subject(token)
     request.audit_detail = f"valid until {token.expires}"
     return json_response(_build_token_with_secret_response(token, bearer))
+
+
+@routes.post("/self/release")
+@describe_route({204: Nothing}, body=ReleaseParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 500))
+@runs_on_leader("token.bind")
+async def release_certificates() -> Response:
+    """End a host's own access to certificates that the host no longer installs.
+
+    Agents send this request after an undo or a removal. The certificates stay on the server, and UIDs that the token
+    isn't bound to are already released. Only an install command or an administrator can grant the access again.
+
+    The response is 409, and nothing changes, unless an install command has created the token, no other host uses the
+    token, and the token covers only chosen certificates.
+    """
+    token = require_agent_token()
+    current_request().set_audit_subject(token)
+    params = await read_json_body(ReleaseParams, strict=True)
+    validate_host_name(params.host)
+    validate_machine_id(params.machine_id)
+    host = await identify_releasing_host(params.host, params.machine_id, token)
+    await current_services().hosts.enrollment.release_certificates(host, frozenset(params.uids))
+    audit_token_change(current_services().access.tokens.get_token(token.id), token)
+    return Response(b"", 204)
 
 
 @routes.put("/<token_id>/renewal")

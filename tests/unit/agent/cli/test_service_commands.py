@@ -19,9 +19,11 @@ from acme_manager.agent.cli import main, setup_host, setup_undo
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets import local, local_owners
+from acme_manager.common.installation.files import FLAGS_VARIABLE
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
 
@@ -370,9 +372,56 @@ def test_each_removal_leaves_the_other_services_and_the_files(machine: Machine, 
     assert (machine.take_calls(), list(host.server.stored)) == ([], ["www", "other"])
     assert not host.server.reports[-1].get("certificates")
     assert all((machine.root / file).exists() for file in ("db/privkey.pem", "certificates/www.key"))
+    assert host.server.released == {"www", "other"}
+    host.server.released.clear()
     machine.run("setup --undo --all --yes")
     assert machine.config == before
     assert "problems" not in machine.run("service change db --yes")
+
+
+def test_removal_ends_the_access_that_its_undo_needs(machine: Machine, host: Host) -> None:
+    before = machine.config
+    machine.run("service remove site --yes")
+    machine.run("service remove other --dry-run")
+    assert not host.server.released
+    machine.run("setup --undo --yes")
+    assert "can no longer download other" in machine.run("service remove other --yes")
+    assert host.server.released == {"other"}
+    assert "Run a new install command" in machine.run("setup --undo --yes", 1)
+    host.server.released.clear()
+    machine.run("setup --undo --yes")
+    assert machine.config == before
+
+
+def test_undo_ends_the_access_unless_another_entry_has_the_certificate(machine: Machine, host: Host) -> None:
+    places = AgentInstallation(machine.root)
+    record = HostSetupMetadata(name="a", web_server="", own=[str(places.config)], edited=[], uses=[], was_enabled=True)
+    places.config.write_text(machine.config.replace("  - install: other\n", ""))
+    for identity in ("other", "alice/other"):
+        with record_changes_for_undo(places.undo_records, record):
+            places.config.write_text(
+                machine.config.replace("certificate:\n", f"certificate:\n  - install: {identity}\n")
+            )
+    assert "keeps its access to alice/other" in machine.run("setup --undo --yes")
+    assert not host.server.released
+    assert "can no longer download other" in machine.run("setup --undo --yes")
+    assert host.server.released == {"other"}
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (ServerRejectedRequest("not found", 404), "release is too old"),
+        (ServerRejectedRequest("other hosts may use it", 409), "other hosts may use it"),
+        (None, "with --client.pull-only, the agent installs"),
+    ],
+)
+def test_removal_names_the_command_if_the_access_stays(machine: Machine, host: Host, error, reason: str) -> None:
+    host.server.release_error = error
+    if error is None:
+        write(machine.root, {"etc/default/acme-manager-client": f"{FLAGS_VARIABLE}=--client.pull-only\n"})
+    output = machine.run("service remove other --yes")
+    assert (reason in output, "`acme-manager token update t`" in output, host.server.released) == (True, True, set())
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import re
 import shutil
 import signal
 from datetime import UTC, datetime
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.commands.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor
@@ -438,6 +439,7 @@ def test_undo_without_the_server_names_the_remaining_certificates(host):
     host.on_event = refuse_requests
     expect_undo(host, files)
     assert "The server keeps the certificates for a.test, b.test, new.test" in host.output
+    assert "run `acme-manager token update id`" in host.output
 
 
 @pytest.mark.exhaustive
@@ -448,10 +450,9 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     text = host.sites.read_text()
     assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
     assert "$host = b.test" not in text, "the route would take certbot's challenges"
-    assert (host.setup("--undo", "--yes"), host.sites.read_text()) == (1, text), "the server lists no certificate"
-    assert "Restore the certificate" in host.output
-    restored = Certificate(owner="web", issuer="le", domain="b.test", uid="uid-b.test")
-    monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [restored])
+    monkeypatch.setattr(HostAccess, "can_read", AsyncMock(side_effect=[False, True]))
+    assert (host.setup("--undo", "--yes"), host.sites.read_text()) == (1, text)
+    assert "Run a new install command" in host.output
     assert host.setup("--undo", "--yes") == 0, host.output
     host.expect_migrated(*NAMES)
     expect_undo(host, files)

@@ -328,6 +328,7 @@ async def _populate(scene: Scene) -> None:
         "token": token.id,
         "acme_token": scene.tokens[Principal.ACME_ACCOUNT].id,
         "host_token": host_token.id,
+        "uid": host_token.bindings[0].uid,
         "host_token_mark": compute_secret_version(host_token),
         "serial": scene.certificate.serial,
         "dead_node": _DEAD_NODE,

@@ -385,6 +385,12 @@ ACCESS_API = (
     Route("GET /tokens", OVERSEERS, shows=PURPOSE),
     Route("GET /api/v1/token/self", ALL_TOKENS),
     Route("POST /api/v1/token/self/renew", ALL_TOKENS, changes=False),
+    Route(
+        "POST /api/v1/token/self/release",
+        Principal.HOST_TOKEN,
+        json={"host": harness.HOST, "uids": ["{uid}"]},
+        refused_with=409,
+    ),
     Route("GET /api/v1/token/<token_id>/usage", OVERSEERS, path="/api/v1/token/{token}/usage"),
     Route("GET /api/v1/token/<token_id>", OVERSEERS, path="/api/v1/token/{token}"),
     Route("DELETE /api/v1/token/<token_id>", ADMINISTRATOR, path="/api/v1/token/{token}"),

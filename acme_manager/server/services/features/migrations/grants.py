@@ -175,9 +175,7 @@ class MigrationGrants:
             return migration
 
         def remove_bindings(token: Token) -> Token:
-            if not token.certificates:
-                return token
-            return token.with_bindings(binding for binding in token.bindings if binding.key not in removed_keys)
+            return token.without_bindings(lambda binding: binding.key in removed_keys)
 
         await self.tokens.change_keeping_secret(migration.token_id, remove_bindings)
         return replace(migration, granted_keys=tuple(key for key in migration.granted_keys if key not in removed_keys))

@@ -277,6 +277,21 @@ class HostEnrollment:
             )
         return not is_readable or (gets_binding and not current_token.read_access.find_binding(certificate))
 
+    async def release_certificates(self, host: EnrollingHost, uids: Collection[str]) -> None:
+        """End the access of a host's own token to certificates. Raises Conflict, TokenNotFound and storage errors."""
+        assert host.token is not None
+        if not host.token.rules.is_enrolled:
+            raise Conflict("a person has created the token, and other hosts may use it")
+        if host.is_cloned or not host.has_own_token:
+            raise Conflict("another host or a clone of this host may use the token")
+
+        def release(token: Token) -> Token:
+            if not token.read_access.keys:  # without a read-only binding, patterns could also allow changes
+                raise Conflict("the token also grants certificates by name, so check its `--domain` patterns too")
+            return token.without_bindings(lambda binding: binding.uid in uids)
+
+        await self.tokens.change_keeping_secret(host.token.id, release)
+
     async def _copy_grants(self, copied_token: Token, new_token: Token) -> Token:
         """Let a clone's new token read the certificates that the clone has installed with the copied token."""
         for certificate in filter(None, map(self.state.certificates.get, copied_token.certificates)):

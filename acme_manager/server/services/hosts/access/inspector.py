@@ -7,13 +7,14 @@ from collections.abc import Awaitable, Callable, Sequence
 import attrs
 
 from acme_manager.common.errors import InvalidRequest, NotFound
-from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
+from acme_manager.server.services.access.offboarding.downloaded_keys import DownloadedKeys
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
@@ -21,6 +22,7 @@ from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_CONCURRENT_READS = 4
@@ -79,6 +81,7 @@ class HostAccessInspector:
     csrs: PendingCsrStore
     list_other_users: Callable[[Certificate, HostReport], Awaitable[Sequence[str]]]
     archive: CertificateArchive
+    shared_keys: SharedKeyFinder
 
     def list_revocable_tokens(self, report: HostReport) -> list[HostToken]:
         """Return a host's tokens with their other hosts. Expired tokens count, because they could be extended."""
@@ -114,6 +117,7 @@ class HostAccessInspector:
                 current = self.deps.state.certificates.get(key)
                 if current is None or access.covers(current):
                     keys.add(key)
+        keys |= await self._find_released_certificates(owner, tokens, keys)
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
         )
@@ -129,6 +133,27 @@ class HostAccessInspector:
         certificates += predecessors
         pending_csrs = await self._list_pending_csrs(report, keys)
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
+
+    async def _find_released_certificates(self, owner: str, tokens: Sequence[HostToken], listed: set[str]) -> set[str]:
+        """Return the keys of the further certificates whose private keys an enrolled host has downloaded.
+
+        A host can give up a binding and keep the private key. Only the audit log then links the host to the key.
+        """
+        token_ids = [used.token.id for used in tokens if used.token.rules.is_enrolled]
+        if not token_ids:
+            return set()
+        history = await read_access_history(self.audit)
+        downloads = [item for item in history.iter_downloads(token_ids) if item.certificate_key not in listed]
+        if not downloads:
+            return set()
+        downloaded = DownloadedKeys()
+        await downloaded.search(self.deps.state, self.shared_keys, downloads, lambda other: other.owner != owner)
+        uids = {download.uid for download in downloads}
+        return {
+            certificate.key
+            async for certificate in CooperativeIterator(self.deps.state.certificates.records_of_owner(owner))
+            if certificate.ref.uid in uids and downloaded.includes(certificate)
+        }
 
     async def _list_held_predecessors(
         self, report: HostReport, reported_keys: set[str], bindings: Sequence[CertificateAccessFilter]

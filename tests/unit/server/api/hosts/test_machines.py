@@ -16,6 +16,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.record import encode_host_report
+from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.hosts.disconnects import run_detector
 from tests.unit.server.api.hosts.enrollment import HOST, create_enrollment_code, list_visible_domains
@@ -64,6 +65,11 @@ class Computer:
         response = await self.api.client.post("/api/v1/token/self/renew", headers=self.headers)
         self.bearer = (await response.get_json())["token"]
 
+    async def release(self, domain):
+        uid = self.api.harness.state.certificates.get(f"alice/test/{domain}").ref.uid
+        body = {"uids": [uid], "host": self.host, "machine_id": self.machine_id}
+        return (await self.api.client.post("/api/v1/token/self/release", json=body, headers=self.headers)).status_code
+
     async def count_due_checks(self):
         response = await self.api.client.get(f"/api/v1/endpoint-checks?host={self.host}", headers=self.headers)
         return len((await response.get_json())["endpoints"])
@@ -97,6 +103,55 @@ async def list_hosts(api, field="status"):
 async def list_alert_titles(api):
     response = await api.client.get("/api/v1/alerts", headers=ADMIN)
     return [alert["title"] for alert in await response.get_json() if "web" in alert["title"]]
+
+
+async def test_host_ends_only_its_own_access_and_an_install_command_restores_it():
+    async with open_original() as (original, _):
+        api = original.api
+        other = Computer(api, host="db", machine_id=SECOND_ID)
+        await other.install()
+        await api.harness.certificates.request(ALICE, certificate_params(domain="second.example.com"))
+        await original.install("second.example.com")
+        assert [await original.release("example.com") for _ in range(2)] == [204, 204]
+        assert await list_visible_domains(api, original.bearer) == {"second.example.com"}
+        assert await original.release("second.example.com") == 204
+        assert await list_visible_domains(api, original.bearer) == set()
+        assert await list_visible_domains(api, other.bearer) == {"example.com"}
+        await original.install()
+        assert await list_visible_domains(api, original.bearer) == {"example.com"}
+
+
+@pytest.mark.parametrize(("name", "machine_id"), [("web", SECOND_ID), ("web2", FIRST_ID), ("web2", "")])
+async def test_host_that_shares_its_token_cannot_end_the_access(name, machine_id):
+    async with open_original() as (original, _):
+        clone = attrs.evolve(original, host=name, machine_id=machine_id)
+        assert await clone.release("example.com") == 409
+        await report_in_turn(clone, original)
+        assert (await original.release("example.com"), await clone.release("example.com")) == (409, 409)
+        assert await list_visible_domains(original.api, original.bearer) == {"example.com"}
+
+
+async def test_host_cannot_change_a_token_that_also_grants_names():
+    async with open_original() as (original, _):
+        tokens = original.api.services.access.tokens
+        token_id = tokens.authenticate(original.bearer).id
+        await tokens.change_keeping_secret(token_id, lambda token: attrs.evolve(token, has_read_only_bindings=True))
+        before = tokens.get_token(token_id)
+        assert (await original.release("example.com"), tokens.get_token(token_id)) == (409, before)
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+async def test_lock_out_covers_a_released_certificate_if_the_host_has_downloaded_its_key(has_key):
+    async with open_original() as (original, _), audited(original.api):
+        api = original.api
+        await api.harness.certificates.request(ALICE, certificate_params(domain="second.example.com"))
+        await original.install("second.example.com")
+        if has_key:
+            response = await api.client.get("/api/v1/certificate/test/second.example.com", headers=original.headers)
+            assert "PRIVATE KEY" in await response.get_data(as_text=True)
+        assert await original.release("second.example.com") == 204
+        plan = await api.services.hosts.access.plan_lock_out("alice", "web")
+        assert ("second.example.com" in {held.certificate.domain for held in plan.certificates}) == has_key
 
 
 @pytest.mark.parametrize(("name", "machine_id"), [("web", SECOND_ID), ("web2", FIRST_ID), ("web2", SECOND_ID)])
