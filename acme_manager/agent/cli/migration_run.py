@@ -171,7 +171,8 @@ class MigrationRun:
                         uses=plan.certificate.paths,
                         renewal_files=list_renewal_files(certificate.candidate.renewals),
                     )
-                    records.enter_context(record_edits_for_undo(self._places.undo_records, record, plan.change.edits))
+                    edits = plan.change.undoable_edits
+                    records.enter_context(record_edits_for_undo(self._places.undo_records, record, edits))
             with switch_sites(all_plans, self._places, interruption) as comparison:
                 write_config_file_atomically(self._places.config, config.encode())
                 return comparison

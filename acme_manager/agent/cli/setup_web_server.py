@@ -58,7 +58,7 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
         begin=partial(_apply_plan, plan, configs, session.host),
         certificate_files=plan.certificate.paths,
         reloaded_web_server=server_name if plan.reloads_web_server else "",
-        web_server_files=[edit.path for edit in plan.change.edits],
+        web_server_files=[edit.path for edit in plan.change.undoable_edits],
         switches_local_service=plan.reloads_web_server,
     )
 

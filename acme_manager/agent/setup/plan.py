@@ -29,6 +29,7 @@ from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, get_qualifi
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
+from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -182,8 +183,9 @@ def _plan_web_server_change(
     if not earlier:
         server.require_safe_to_run(())
         require_main_file_in_use(server)
+    earlier_edits = [edit for plan in earlier for edit in plan.change.edits]
     try:
-        change = server.plan_change(new, [edit for plan in earlier for edit in plan.change.edits])
+        change = server.plan_change(new, earlier_edits)
         require_ports_available(server, change.outcomes)
     except WebServerRefused as error:
         return _leave_out_all_names(new, error)
@@ -195,7 +197,7 @@ def _plan_web_server_change(
             "no site needs this certificate, because a certificate for the exact name takes precedence for "
             f"{format_truncated_name_list(sorted(exact_names))}. {REPLACE_ADVICE}"
         )
-    return change
+    return add_option_copies(server, change, new.file, earlier_edits)
 
 
 def _leave_out_all_names(new: NewCertificate, reason: AcmeManagerError) -> WebServerConfigChange:

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from acme_manager.agent.web_config.model import (
     ANY_IPV6_ADDRESS,
     ANY_PORT,
     Directive,
+    FileReference,
     ServerSites,
     Site,
     SiteAddress,
@@ -68,7 +69,15 @@ def _split_words(line: str) -> list[str]:
     return ["".join(groups) for groups in _WORD.findall(line)]
 
 
-def read_apache_directives(
+class ApacheConfiguration(NamedTuple):
+    """The directives that are in effect, the final server root, and the files that the directives name."""
+
+    directives: Sequence[Directive]
+    server_root: Path
+    references: Sequence[FileReference]
+
+
+def read_apache_configuration(
     files: ConfigFiles,
     main_file: Path,
     *,
@@ -77,8 +86,8 @@ def read_apache_directives(
     environ: Mapping[str, str] | None = None,
     before: str = "",
     after: str = "",
-) -> tuple[Sequence[Directive], Path]:
-    """Return the directives that are in effect, and the final server root. Raises WebConfigUnreadable.
+) -> ApacheConfiguration:
+    """Read a whole configuration. Raises WebConfigUnreadable.
 
     `defines`, `before` and `after` are Apache's options -D, -C and -c.
     """
@@ -90,18 +99,18 @@ def read_apache_directives(
         for text in (before, files.read_text(main_file), after)
         for directive in preprocessor.expand(parse_apache_config(text, main_file), {})
     ]
-    return directives, preprocessor.server_root
+    return ApacheConfiguration(directives, preprocessor.server_root, preprocessor.references)
 
 
 def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> ServerSites:
-    """Return the virtual hosts with and without TLS. Has the options and errors of `read_apache_directives`."""
-    directives, server_root = read_apache_directives(files, main_file, **options)
+    """Return the virtual hosts with and without TLS. Has the options and errors of `read_apache_configuration`."""
+    directives, server_root, references = read_apache_configuration(files, main_file, **options)
     tls_sites = list_tls_sites(directives, server_root)
     tls_sites = [*tls_sites, *_list_sites_with_inherited_tls(directives, server_root, tls_sites)]
     tls_blocks = {id(site.block) for site in tls_sites}
     plain_blocks = (block for block in directives if block.name == "virtualhost" and id(block) not in tls_blocks)
     plain = [(block, list_server_names(block)) for block in plain_blocks]
-    return ServerSites(main_file=server_root / main_file, tls=tls_sites, plain=plain)
+    return ServerSites(main_file=server_root / main_file, tls=tls_sites, plain=plain, references=references)
 
 
 def _list_sites_with_inherited_tls(
@@ -199,6 +208,8 @@ class _Preprocessor:
     variables: dict[str, str]  # by reference, such as `${NAME}`
     modules: set[str] = attrs.field(factory=lambda: set(_BUILT_IN_MODULES))
     macros: dict[str, Directive] = attrs.field(factory=dict)
+    references: list[FileReference] = attrs.field(factory=list)
+    virtual_host: Directive | None = None  # that is being expanded
 
     def expand(self, directives: Sequence[Directive], parameters: Mapping[str, str]) -> Iterator[Directive]:
         """Yield the directives that are in effect. `parameters` are those of the enclosing macro."""
@@ -223,11 +234,19 @@ class _Preprocessor:
             if self._is_true(directive.name, argument.removeprefix("!")) != argument.startswith("!"):
                 yield from self.expand(directive.children, parameters)
         elif directive.body_start:
-            yield replace(directive, children=list(self.expand(directive.children, parameters)))
+            outer_virtual_host = self.virtual_host
+            if directive.name == "virtualhost":
+                self.virtual_host = directive
+            children = list(self.expand(directive.children, parameters))
+            self.virtual_host = outer_virtual_host
+            yield replace(directive, children=children)
         elif directive.name != "use":
-            for path in self.files.expand(self.server_root / argument):
-                if directive.name == "include" or self.files.exists(path):
-                    yield from self._include(path)
+            paths = self.files.expand(self.server_root / argument)
+            paths = [path for path in paths if directive.name == "include" or self.files.exists(path)]
+            if paths:
+                self._record_reference(directive)
+            for path in paths:
+                yield from self._include(path)
         elif argument.lower() in self.macros:
             macro = self.macros[argument.lower()]
             yield from self.expand(macro.children, dict(zip(macro.words[2:], values, strict=False)))
@@ -248,6 +267,9 @@ class _Preprocessor:
 
         return _VARIABLE.sub(look_up, word)
 
+    def _record_reference(self, directive: Directive) -> None:
+        self.references.append(FileReference(directive, self.server_root / directive.words[-1], self.virtual_host))
+
     def _record_setting(self, directive: Directive) -> None:
         _, argument, *values = directive.words
         match directive.name:
@@ -261,6 +283,8 @@ class _Preprocessor:
                     self.variables[f"${{{argument}}}"] = values[0]
             case "undefine":
                 self.defines.discard(argument)
+            case "sslopensslconfcmd" if argument.lower() == "dhparameters":
+                self._record_reference(directive)
 
     def _is_true(self, condition: str, argument: str) -> bool:
         match condition:

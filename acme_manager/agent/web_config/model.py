@@ -56,12 +56,24 @@ class Site(msgspec.Struct, frozen=True, kw_only=True):
     is_quic_only: bool = False
 
 
+class FileReference(msgspec.Struct, frozen=True):
+    """A directive whose last word names a file to include, or Diffie-Hellman parameters."""
+
+    directive: Directive
+    path: Path  # an include may also name a pattern, or a folder
+    site_block: Directive | None  # that contains the directive, possibly through includes
+
+
 class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
-    """The sites of a web server. `plain` has the blocks without TLS and their names, if `main_file` is set."""
+    """The sites of a web server. `plain` has the blocks without TLS and their names.
+
+    `plain` and `references` are known only if `main_file` is set.
+    """
 
     main_file: Path | None = None
     tls: Sequence[Site]
     plain: Sequence[tuple[Directive, Sequence[str]]] = ()
+    references: Sequence[FileReference] = ()
 
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:

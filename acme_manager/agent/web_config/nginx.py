@@ -13,6 +13,7 @@ from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
     Directive,
+    FileReference,
     ServerSites,
     Site,
     SiteAddress,
@@ -22,6 +23,7 @@ from acme_manager.agent.web_config.model import (
 )
 
 _DEFAULT_PORT = 80
+_REFERENCE_DIRECTIVES = frozenset({"include", "ssl_dhparam"})
 _TOKEN = re.compile(
     r"""\s+|\#[^\n]*|(?P<sign>[;{}])
     |(?P<word>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?:\\.|\$\{[^}]*\}|[^\s;{}\\])+)""",
@@ -74,26 +76,45 @@ def _find_lua_block_end(text: str, body_start: int) -> int:
 
 def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Directive]:
     """Return the directives in `http`, with the includes of `http` and `server` applied. Raises WebConfigUnreadable."""
+    http, _ = _read_configuration(files, main_file)
+    return http
 
-    def expand(directives: Sequence[Directive]) -> Iterator[Directive]:
+
+def _read_configuration(files: ConfigFiles, main_file: Path) -> tuple[Sequence[Directive], Sequence[FileReference]]:
+    """Return the directives in `http`, and the references in all files that were read."""
+    references = []
+
+    def record_references(directive: Directive, server: Directive | None) -> None:
+        pending = [directive]
+        while pending:
+            current = pending.pop()
+            pending += current.children
+            if current.name in _REFERENCE_DIRECTIVES:
+                references.append(FileReference(current, main_file.parent / current.words[-1], server))
+
+    def expand(directives: Sequence[Directive], server: Directive | None) -> Iterator[Directive]:
         for directive in directives:
             if directive.name == "include":
+                record_references(directive, server)
                 with files.enter_block(directive.path):
                     for path in files.expand(main_file.parent / directive.words[-1]):
-                        yield from expand(parse_nginx_config(files.read_text(path), path))
+                        yield from expand(parse_nginx_config(files.read_text(path), path), server)
             elif directive.name in {"http", "server"}:
                 with files.enter_block(directive.path):
-                    yield replace(directive, children=list(expand(directive.children)))
+                    children = expand(directive.children, directive if directive.name == "server" else None)
+                    yield replace(directive, children=list(children))
             else:
+                record_references(directive, server)
                 yield directive
 
-    blocks = expand(parse_nginx_config(files.read_text(main_file), main_file))
-    return [directive for block in blocks if block.name == "http" for directive in block.children]
+    blocks = expand(parse_nginx_config(files.read_text(main_file), main_file), None)
+    http = [directive for block in blocks if block.name == "http" for directive in block.children]
+    return http, references
 
 
 def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:
     """Return the `server` blocks with and without HTTPS. Raises WebConfigUnreadable."""
-    http = read_nginx_http_context(files, main_file)
+    http, references = _read_configuration(files, main_file)
     servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
     socket_options: dict[tuple[str, int], set[str]] = {}  # an option of one block applies to all blocks at the address
     for _, listens in servers:
@@ -122,7 +143,7 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:
             is_default=any({"default_server", "default"} & listens[address] for address in tls_addresses),
         )
         sites.append(site)
-    return ServerSites(main_file=main_file, tls=sites, plain=plain)
+    return ServerSites(main_file=main_file, tls=sites, plain=plain, references=references)
 
 
 def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:

@@ -39,7 +39,8 @@ EXIT_MANUAL_STEP = 3
 NAME_SETS = [{*names} - {DEAD_NAME} for names in (*NGINX_PLUGIN_SITES, [APACHE_NAME], [MAIL_NAME])]
 MIGRATED_NAMES = set().union(*NAME_SETS)
 REMOVE_MAIL_LINES = "postconf -X smtpd_tls_chain_files; rm /etc/dovecot/local.conf; postfix reload; doveadm reload"
-HASH_CONFIGURATION = "find /etc/nginx /etc/apache2 -type f | sort | xargs sha256sum"
+CONFIGURATION_TESTS = {"nginx": "nginx -t", "apache": "apachectl -t"}
+HASH_CONFIGURATION = "find /etc/nginx /etc/apache2 -type f ! -path '*/acme-manager/*' | sort | xargs sha256sum"
 
 
 async def test_one_command_for_each_host_replaces_certbot_and_an_undo_restores_certbot(tmp_path: Path) -> None:
@@ -72,6 +73,8 @@ async def test_one_command_for_each_host_replaces_certbot_and_an_undo_restores_c
             assert WEBROOT_NAME in nginx.file(HOOK_LOG).read_text()
 
             await closing_check.run_now()
+            for machine in (nginx, apache):
+                await purge_certbot_temporarily(machine)
             await lab.publish(nginx, DEAD_NAME)  # certbot's certificate still has that name
             async with trio.open_nursery() as nursery:
                 for machine in (nginx, apache, mail):
@@ -132,6 +135,23 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     version = machine.run("dovecot --version")[:3]
     machine.file("/etc/dovecot/local.conf").write_text(read_printed_lines(output, f"Dovecot {version}"))
     await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
+
+
+async def purge_certbot_temporarily(machine: Machine) -> None:
+    """Check that the web server loads after the purge script of Debian's package, and put certbot's folder back.
+
+    The site that stays with certbot is disabled meanwhile. A restart would fail the observer's handshakes.
+    """
+    remaining_site = f"/etc/nginx/sites-enabled/{WEBROOT_NAME}"
+    script = f"""
+tar -C / -cf /root/certbot.tar --ignore-failed-read etc/letsencrypt var/log/letsencrypt .{remaining_site}
+rm -f {remaining_site}
+DEBIAN_FRONTEND=noninteractive /var/lib/dpkg/info/certbot.postrm purge
+[ ! -e /etc/letsencrypt ]
+{CONFIGURATION_TESTS[machine.name]}
+tar -C / -xf /root/certbot.tar
+"""
+    await run_on(machine, script)
 
 
 async def undo(machine: Machine) -> None:

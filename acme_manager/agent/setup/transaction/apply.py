@@ -19,6 +19,7 @@ from acme_manager.agent.setup.web_servers.apache_modules import (
 )
 from acme_manager.agent.setup.web_servers.change import (
     RELOAD_IF_RUNNING,
+    ConfigFileEdit,
     WebServerConfigChange,
     WebServerDriver,
     read_text_losslessly,
@@ -85,9 +86,14 @@ class WebServerTransaction:
             error.add_note(report)
             raise
 
+    @property
+    def _ordered_edits(self) -> Sequence[ConfigFileEdit]:
+        """The edits with the copies first, so that a killed command leaves no site that names a missing file."""
+        return sorted(self.change.edits, key=lambda edit: edit.copied_from is None)
+
     def _apply(self) -> None:
-        for edit in self.change.edits:
-            _write_or_remove_file(edit.path, edit.after)
+        for edit in self._ordered_edits:
+            _write_or_remove_file(edit, edit.after)
         if self.change.modules:
             run_host_command(["a2enmod", "-q", *self.change.modules])
         if self.unused_modules and not has_apache_tls_site():
@@ -112,10 +118,10 @@ class WebServerTransaction:
         """Restore as much as possible, and return what the user needs to know about the result."""
         name = self.server.kind.name
         problems = []
-        for edit in self.change.edits:
+        for edit in reversed(self._ordered_edits):
             try:
                 if _read_file(edit.path) != edit.before:
-                    _write_or_remove_file(edit.path, edit.before)
+                    _write_or_remove_file(edit, edit.before)
             except OSError as error:
                 problems.append(f"{edit.path}: {error.strerror}")
         if problems:
@@ -141,11 +147,15 @@ def _read_file(path: Path) -> str:
     return read_text_losslessly(path) if path.exists() else ""
 
 
-def _write_or_remove_file(path: Path, text: str) -> None:
+def _write_or_remove_file(edit: ConfigFileEdit, text: str) -> None:
+    path = edit.path
     if not text:
         path.unlink(missing_ok=True)
         return
     is_new = not path.exists()
+    if not path.parent.exists():
+        path.parent.mkdir()
+        path.parent.chmod(0o755)
     write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
-    if is_new:  # the web server may start as another user
-        path.chmod(0o644)
+    if is_new:
+        path.chmod(edit.mode)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -30,7 +31,8 @@ from acme_manager.agent.web_config.apache import (
     list_server_names,
     list_tls_sites,
     parse_apache_config,
-    read_apache_directives,
+    read_apache_configuration,
+    read_apache_sites,
     uses_proxy_protocol,
 )
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
@@ -46,6 +48,8 @@ from acme_manager.agent.web_config.model import (
 from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.domain.hosts.service_snippets import APACHE
+
+_Result = TypeVar("_Result")
 
 _RED_HAT_SERVER_ROOT = Path("/etc/httpd")
 _DEBIAN_SERVER_ROOT = Path("/etc/apache2")  # also SUSE's
@@ -68,8 +72,12 @@ def _locate_main_file(files: ConfigFiles) -> Path:
 
 def read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
     """Return the directives that are in effect once TLS is enabled, and the server root."""
+    configuration = _read_with_start_options(read_apache_configuration, files)
+    return configuration.directives, configuration.server_root
+
+
+def _read_with_start_options(read: Callable[..., _Result], files: ConfigFiles) -> _Result:
     folder = _get_config_folder()
-    main_file = _locate_main_file(files)
     script = files.read_text(folder / "envvars") if files.exists(folder / "envvars") else ""
     environ = dict(_EXPORTED_VARIABLE.findall(script.replace("$SUFFIX", "")))
     defines = ["SSL"]
@@ -80,9 +88,8 @@ def read_configuration(files: ConfigFiles) -> tuple[Sequence[Directive], Path]:
         defines.append("SYSCONFIG")
         before += f"\nInclude {generated}/loadmodule.conf\nInclude {generated}/global.conf"
         after = f"Include {generated}/include.conf"
-    return read_apache_directives(
-        files, main_file, server_root=folder, defines=defines, environ=environ, before=before, after=after
-    )
+    main_file = _locate_main_file(files)
+    return read(files, main_file, server_root=folder, defines=defines, environ=environ, before=before, after=after)
 
 
 def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
@@ -313,6 +320,7 @@ WEB_SERVER = WebServerDriver(
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
+    read_sites=partial(_read_with_start_options, read_apache_sites),
     helper_programs=["a2enmod", "a2dismod", "start_apache2"],
     shares_ports=True,
 )

@@ -18,6 +18,7 @@ from acme_manager.agent.setup.web_servers.routing import (
     compare_listeners,
 )
 from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import ServerSites
 from acme_manager.agent.web_config.site_roles import is_generated_file
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
@@ -43,10 +44,14 @@ class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
     path: Path
     before: str
     after: str
+    copied_from: Path | None = None
+    mode: int = 0o644  # of a new file; the web server may start as another user
 
     @property
     def diff(self) -> str:
-        """The changed lines, with one line of context."""
+        """The changed lines, with one line of context. A copy's text is not shown, because it may have secrets."""
+        if self.copied_from:
+            return f"(a new copy of {self.copied_from})"
         old = self.before.splitlines()
         new = self.after.splitlines()
         return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
@@ -129,6 +134,11 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     warnings: Sequence[str] = ()
 
     @property
+    def undoable_edits(self) -> Sequence[ConfigFileEdit]:
+        """The edits that an undo reverts. Copied files stay, because other sites may use them by then."""
+        return [edit for edit in self.edits if not edit.copied_from]
+
+    @property
     def served_files(self) -> frozenset[Path]:
         """The certificate files that the web server serves for any of their names after the change."""
         return frozenset(
@@ -150,7 +160,8 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     `test_command` validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
     the names of the process and the service, which differ between systems. `plan_edits` returns the change that serves
     a certificate, and `read_listeners` predicts what a configuration serves. `list_code_files` reads the whole
-    configuration, and returns the modules and scripts that the web server loads.
+    configuration, and returns the modules and scripts that the web server loads. Only a web server whose
+    configuration can include other files has `read_sites`.
     """
 
     kind: WebServerSnippet
@@ -162,6 +173,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     plan_edits: Callable[[PlannedConfigFiles, NewCertificate], WebServerConfigChange]
     read_listeners: Callable[[ConfigFiles, NewCertificate], Mapping[Address, Listener]]
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
+    read_sites: Callable[[ConfigFiles], ServerSites] | None = None
     helper_programs: Sequence[str] = ()  # other programs that the commands run
     shares_ports: bool = False  # a new site can use any port that the web server has already opened
 

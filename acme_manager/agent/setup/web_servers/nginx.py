@@ -45,6 +45,7 @@ from acme_manager.agent.web_config.nginx import (
     parse_listen_directives,
     parse_nginx_config,
     read_nginx_http_context,
+    read_nginx_sites,
 )
 from acme_manager.agent.web_config.site_roles import is_catch_all, is_nginx_https_redirect
 from acme_manager.common.installation.host_commands import run_host_command
@@ -321,4 +322,5 @@ WEB_SERVER = WebServerDriver(
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
+    read_sites=lambda files: read_nginx_sites(files, _locate_configuration()[1]),
 )

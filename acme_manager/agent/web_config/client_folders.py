@@ -1,0 +1,52 @@
+"""Finds the TLS options that sites read from another ACME client's folder, which is deleted with that client."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from functools import cache
+from pathlib import Path
+
+from acme_manager.agent.web_config.model import FileReference, ServerSites
+
+_ENTRIES_OF_CLIENT_FOLDERS = (
+    ("live", "renewal"),  # certbot
+    ("account.conf",),  # acme.sh
+    ("accounts", "certificates"),  # lego
+)
+
+
+def find_client_references(sites: ServerSites, is_managed: Callable[[Path], bool]) -> Sequence[FileReference]:
+    """Return the references into a client's folder, if any site has a certificate file that `is_managed`. Blocks.
+
+    References that only the other TLS sites use are left out, because those sites may still belong to the client.
+    """
+    is_managed_by_block = {
+        (site.block.path, site.block.start): any(map(is_managed, site.certificate_files)) for site in sites.tls
+    }
+    main_file = sites.main_file
+    if main_file is None or not any(is_managed_by_block.values()):
+        return []
+
+    @cache  # all sites usually name the same files
+    def is_client_file(path: Path) -> bool:
+        return is_in_client_folder(path, main_file)
+
+    def is_needed(reference: FileReference) -> bool:
+        block = reference.site_block
+        return block is None or is_managed_by_block.get((block.path, block.start), True)
+
+    return [reference for reference in sites.references if is_needed(reference) and is_client_file(reference.path)]
+
+
+def is_in_client_folder(path: Path, main_file: Path) -> bool:
+    """Return True if a path, or the file that it links to, is in the folder of certbot, acme.sh or lego. Blocks.
+
+    A client may use any folder, so its entries decide. A folder that has the web server's `main_file` doesn't count.
+    """
+    folders = {*path.parents, *Path(os.path.realpath(path)).parents} - set(main_file.parents)
+    return any(
+        all(os.path.lexists(folder / entry) for entry in entries)
+        for folder in folders
+        for entries in _ENTRIES_OF_CLIENT_FOLDERS
+    )
