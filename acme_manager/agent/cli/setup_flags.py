@@ -66,6 +66,12 @@ class SetupFlags:
     )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
+    copy_tls_options: bool = flag(
+        "copy-tls-options",
+        False,
+        "Only switch the sites that have the agent's certificates from the TLS options in another ACME client's folder "
+        "to copies, so that the client can be removed.",
+    )
     dry_run: bool = flag("dry-run", False, "Print what the setup or --undo would change, and change nothing.")
     reload: str = flag(
         "reload",

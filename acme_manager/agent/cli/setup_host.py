@@ -14,6 +14,7 @@ import attrs
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_migration import migrate_host
+from acme_manager.agent.cli.setup_option_copies import copy_tls_options
 from acme_manager.agent.cli.setup_session import contact_server
 from acme_manager.agent.cli.setup_target import plan_target_install
 from acme_manager.agent.cli.setup_undo import undo_setups
@@ -42,6 +43,7 @@ def main(words: Sequence[str]) -> int:
                 f"acme-manager-client setup: --reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
             )
         return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
+    _reject_flags_beside_copy_tls_options(flags)
     if flags.undo_all and not flags.undo:
         exit_with_usage_error("acme-manager-client setup: --all applies only to --undo: add --undo, or remove --all")
     if flags.force and not flags.undo:
@@ -75,6 +77,14 @@ def main(words: Sequence[str]) -> int:
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
+def _reject_flags_beside_copy_tls_options(flags: SetupFlags) -> None:
+    own_flags = SetupFlags(copy_tls_options=True, yes=flags.yes, dry_run=flags.dry_run, root=flags.root)
+    if flags.copy_tls_options and attrs.asdict(flags) != attrs.asdict(own_flags):
+        exit_with_usage_error(
+            "acme-manager-client setup: --copy-tls-options takes only --yes and --dry-run: remove the other flags"
+        )
+
+
 def _reload_web_server(server: WebServerDriver) -> int:
     server.require_safe_to_run(())
     if server.is_running:  # the reload commands of Apache and HAProxy would start a stopped web server
@@ -88,9 +98,10 @@ def _set_up_host(flags: SetupFlags) -> int:
     dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
-    if flags.undo:
+    if flags.undo or flags.copy_tls_options:
+        run_command = undo_setups if flags.undo else copy_tls_options
         with lock_migrations(places) if places.migrations.exists() else nullcontext():
-            return undo_setups(places, dialogue, flags)
+            return run_command(places, dialogue, flags)
     retried = find_migration_to_retry(places) if flags.retry else None
     if flags.migrate or retried:
         _reject_flags_of_single_certificates(flags)

@@ -114,7 +114,8 @@ async def record_problems_and_warnings(
         if not entry.known and entry.text != CONFIGURATION_WARNING
     ]
     recent_warnings.clear()
-    warning_steps = [
+    warning_steps = list(verification.restart_risks)
+    warning_steps += [
         build_general_step(Topic.SUBJECT_ONLY, f"{entry.text}: {entry.about}", entry.text) for entry in logged
     ]
     for warning in prepared.loaded.warnings:

@@ -429,6 +429,12 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
         """Return a file's text before and after this setup. None stands for a missing file."""
         return self._read_saved_copy(_BEFORE_DIR, path), self._read_saved_copy(_AFTER_DIR, path)
 
+    def list_saved_web_server_files(self) -> Iterator[Mapping[Path, Path]]:
+        """Yield the copies from before this setup, and those from afterwards, by the web server's file."""
+        for stage in (_BEFORE_DIR, _AFTER_DIR):
+            copies = {path: self._get_saved_copy_path(stage, path) for path in map(Path, self.metadata.edited)}
+            yield {path: copy for path, copy in copies.items() if copy.exists()}
+
     def list_saved_installations(self, places: AgentInstallation) -> Sequence[AgentInstallation]:
         """Return the copies of the agent's files from before and after this setup."""
         root = places.path.absolute()

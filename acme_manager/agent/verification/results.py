@@ -13,7 +13,7 @@ from acme_manager.agent.verification.probe import (
     TlsProbeResult,
     select_worst_probe_result,
 )
-from acme_manager.domain.hosts.facts import ServiceFault
+from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 
@@ -88,6 +88,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     not_revocable: frozenset[str]  # a service serves a predecessor of these certificates, or may do so
     not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
     install_only: frozenset[str] = frozenset()  # certificates that this host can't renew
+    restart_risks: Sequence[ManualStep] = ()  # why a web server that serves a certificate may not start again
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
 
     @property

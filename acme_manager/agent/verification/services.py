@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
 import attrs
 import trio
@@ -36,6 +37,7 @@ from acme_manager.agent.verification.name_lookup import omit_retired_names, requ
 from acme_manager.agent.verification.observations import PortAnswers, ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
+from acme_manager.agent.verification.restart_risks import find_restart_risks
 from acme_manager.agent.verification.service_config import (
     find_certificates_in_service_settings,
 )
@@ -52,6 +54,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.dane import parse_check_ports
+from acme_manager.domain.hosts.facts import ManualStep
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
 from acme_manager.domain.times import format_rfc3339
 
@@ -160,6 +163,21 @@ class LocalServiceProber:
         )
         self._collect_unmanaged_certificates(installed, observations, expected)
         return observations
+
+    async def find_restart_risks(
+        self, observations: Iterable[ServedCertificateObservation], certificate_dir: Path
+    ) -> Sequence[ManualStep]:
+        """Return the steps for the web servers behind some observations of the last call of `probe_services`."""
+        listeners = {observation.listener for observation in observations}
+        servers = {
+            sites.config: listener
+            for listener, sites in self._host.ports.items()
+            if sites.config and listener in listeners
+        }
+        if not servers:
+            return ()
+        find = partial(find_restart_risks, servers, certificate_dir)
+        return await run_folder_io_in_thread(WebServerConfigCache, find, timeout=math.inf)
 
     def survey_ports(
         self,

@@ -62,6 +62,7 @@ from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
+from acme_manager.domain.hosts.facts import ManualStep
 
 _log = structlog.get_logger(__name__)
 
@@ -94,6 +95,7 @@ class _Findings(msgspec.Struct, kw_only=True):
     on_host: dict[str, TlsProbeResult] = {}
     skipped: dict[str, list[str]] = {}
     not_revocable: set[str] = set()
+    restart_risks: Sequence[ManualStep] = ()
 
 
 class DeploymentVerifier:
@@ -268,6 +270,11 @@ class DeploymentVerifier:
             for identity, gaps in self.prober.gaps.items()
             if identity not in findings.on_host
         }
+        if installed.folder:
+            with trio.fail_after(_FILES_TIMEOUT_SECONDS):
+                findings.restart_risks = await self.prober.find_restart_risks(
+                    chain.from_iterable(observations.values()), installed.folder
+                )
         self._watch_web_ports([evidence[identity] for identity in leaves], now.timestamp())
         findings.not_revocable.update(
             self.prober.outdated_identities,
@@ -599,6 +606,7 @@ async def _combine_findings(
         on_host=findings.on_host,
         services=services,
         skipped=findings.skipped,
+        restart_risks=findings.restart_risks,
         addresses={identity: evidence[identity].list_addresses() for identity in verified},
         not_revocable=frozenset(findings.not_revocable),
         not_seen=frozenset(verified) - for_clients - seen,

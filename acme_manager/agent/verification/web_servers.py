@@ -36,6 +36,7 @@ class WebServerConfig(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     sites: Sequence[Site] = ()
     leaves: Mapping[Path, LeafCertificate] = {}  # in the sites' certificate files
     error: str = ""
+    server_sites: ServerSites | None = None  # the whole result of the reading
     tls_names: frozenset[str] = frozenset()  # of all `sites`
     plain_site_files: Mapping[str, Path] = {}  # of the sites without TLS, by name or pattern
     server_id: str = ""  # tells a host's web servers apart, across restarts; empty if the sites without TLS are unknown
@@ -90,6 +91,7 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
     return WebServerConfig(
         files=files,
         sites=sites.tls,
+        server_sites=sites,
         leaves=dict(read_site_leaves(files, sites.tls)),
         tls_names=frozenset(name for site in sites.tls for name in site.names),
         plain_site_files=plain_site_files,

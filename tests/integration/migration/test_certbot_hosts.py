@@ -72,6 +72,7 @@ async def test_one_command_for_each_host_replaces_certbot_and_an_undo_restores_c
             await run_on(nginx, f"rm {HOOK_LOG}; certbot renew --force-renewal --cert-name {WEBROOT_NAME}")
             assert WEBROOT_NAME in nginx.file(HOOK_LOG).read_text()
 
+            await follow_warning_about_tls_options(lab, apache)
             await closing_check.run_now()
             for machine in (nginx, apache):
                 await purge_certbot_temporarily(machine)
@@ -135,6 +136,23 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     version = machine.run("dovecot --version")[:3]
     machine.file("/etc/dovecot/local.conf").write_text(read_printed_lines(output, f"Dovecot {version}"))
     await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
+
+
+async def follow_warning_about_tls_options(lab: Lab, machine: Machine) -> None:
+    """Give Apache and its undo records the line that release 0.5.0 has left, and run the command of the alert."""
+    restore_line = "s|/etc/apache2/acme-manager/|/etc/letsencrypt/|"
+    machine.run(f"""
+grep -rl /etc/apache2/acme-manager/ /etc/apache2 /etc/acme-manager | xargs sed -i '{restore_line}'
+rm -r /etc/apache2/acme-manager
+systemctl kill --kill-who=main --signal=USR1 acme-manager-client
+""")
+
+    async def find_commands() -> list[str]:
+        return re.findall(r"`sudo (acme-manager-client setup [^`]+)`", json.dumps(lab.server.read_api("/alerts")))
+
+    await eventually(find_commands, SETTLE_TIMEOUT_SECONDS)
+    command, *_ = await find_commands()
+    await trio.to_thread.run_sync(machine.run_on_terminal, command)
 
 
 async def purge_certbot_temporarily(machine: Machine) -> None:

@@ -6,8 +6,10 @@ import shutil
 
 import pytest
 
+from acme_manager.agent.cli import setup_option_copies
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.setup import plan
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.certbot_files import write
@@ -60,3 +62,22 @@ def test_rollback_removes_the_new_copies(host):
     assert host.migrate() != 0
     assert host.sites.read_text() == files[host.sites]
     assert read_copies(host) == {}
+
+
+def test_sites_that_were_migrated_without_copies_are_switched_later_and_stay_undoable(host, monkeypatch):
+    original = host.sites.read_text()
+    monkeypatch.setattr(plan, "add_option_copies", lambda _server, change, *_: change)
+    monkeypatch.setattr(setup_option_copies, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    assert host.migrate() == 0, host.output
+    files = host.read_files()
+    for flags, exit_code in (("--dry-run",), 0), ((), 1), (("--yes", "--undo"), 2):
+        assert host.setup("--copy-tls-options", *flags) == exit_code, host.output
+        assert host.read_files() == files
+    host.events.clear()
+    for _ in range(2):
+        assert host.setup("--copy-tls-options", "--yes") == 0, host.output
+        assert host.events == ["reload", "agent"]
+    assert read_copies(host) == OPTION_FILES
+    assert "letsencrypt" not in host.sites.read_text()
+    assert host.setup("--undo", "--yes") == 0, host.output
+    assert host.sites.read_text() == original
