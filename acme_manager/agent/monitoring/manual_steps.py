@@ -29,6 +29,7 @@ class Topic(enum.StrEnum):
     RUN_FAILED = "run failed"
     STATE_NOT_WRITTEN = "the agent's state file can't be written"
     SUBJECT_ONLY = "{}"  # a log event, or the trust files of an issuer
+    WEB_SERVER_BROKEN = "{} won't survive a restart"
 
 
 def build_certificate_step(code: ManualStepCode, identity: str, message: str, action: str = "") -> ManualStep:

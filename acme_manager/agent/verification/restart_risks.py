@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import attrs
+
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.client_folders import find_client_references
-from acme_manager.domain.hosts.facts import ManualStep
+from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
@@ -19,6 +22,8 @@ def find_restart_risks(servers: Mapping[WebServerConfig, TcpListener], certifica
 
 
 def _find_risks(config: WebServerConfig, listener: TcpListener, certificate_dir: Path) -> Iterator[ManualStep]:
+    if config.load_error:
+        yield _build_load_error_step(config.load_error, listener)
     if config.server_sites is None or listener.service.container:  # a container has no folder of this host's clients
         return
     references = find_client_references(config.server_sites, lambda file: file.is_relative_to(certificate_dir))
@@ -30,3 +35,14 @@ def _find_risks(config: WebServerConfig, listener: TcpListener, certificate_dir:
             f"sites still need {paths}"
         )
         yield build_general_step(Topic.NEEDS_CLIENT_FOLDER, message, str(listener))
+
+
+def _build_load_error_step(load_error: str, listener: TcpListener) -> ManualStep:
+    message = (
+        f"{listener} won't survive a restart, and can't load renewed certificates, because its configuration no longer "
+        f"loads: {load_error}. Keep the web server running, and restore the file or correct the configuration"
+    )
+    if listener.program in CONFIG_TEST_COMMANDS and not listener.service.container:
+        message += f". `sudo {' '.join(CONFIG_TEST_COMMANDS[listener.program])}` shows the next error"
+    step = build_general_step(Topic.WEB_SERVER_BROKEN, message, str(listener))
+    return attrs.evolve(step, code=ManualStepCode.WEB_SERVER_BROKEN)

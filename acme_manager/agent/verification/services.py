@@ -167,12 +167,15 @@ class LocalServiceProber:
     async def find_restart_risks(
         self, observations: Iterable[ServedCertificateObservation], certificate_dir: Path
     ) -> Sequence[ManualStep]:
-        """Return the steps for the web servers behind some observations of the last call of `probe_services`."""
+        """Return the steps for the web servers that use an installed certificate, after `probe_services`.
+
+        A web server whose sites are unknown may have no observation, so earlier uses count too.
+        """
         listeners = {observation.listener for observation in observations}
         servers = {
             sites.config: listener
             for listener, sites in self._host.ports.items()
-            if sites.config and listener in listeners
+            if sites.config and (listener in listeners or self.file_reads.get(listener.service))
         }
         if not servers:
             return ()

@@ -18,10 +18,11 @@ from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES, read_apac
 from acme_manager.agent.web_config.certificates import read_site_leaves
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
-from acme_manager.agent.web_config.model import ServerSites, Site, WebConfigUnreadable
+from acme_manager.agent.web_config.model import ServerSites, Site, WebConfigBroken, WebConfigUnreadable
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.agent.web_config.site_roles import is_catch_all
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _MAX_PROGRAM_BYTES = 32 << 20
 _NGINX_TITLE = "nginx: master process "
@@ -36,6 +37,7 @@ class WebServerConfig(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     sites: Sequence[Site] = ()
     leaves: Mapping[Path, LeafCertificate] = {}  # in the sites' certificate files
     error: str = ""
+    load_error: str = ""  # why the web server itself can't load the configuration, as far as the files show that
     server_sites: ServerSites | None = None  # the whole result of the reading
     tls_names: frozenset[str] = frozenset()  # of all `sites`
     plain_site_files: Mapping[str, Path] = {}  # of the sites without TLS, by name or pattern
@@ -78,6 +80,8 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
     files = ConfigFiles(process / "root") if listener.service.container else ConfigFiles()
     try:
         sites = _READER_BY_PROGRAM[listener.program](files, process)
+    except WebConfigBroken as error:
+        return WebServerConfig(files=files, error=str(error), load_error=str(error))
     except WebConfigUnreadable as error:
         return WebServerConfig(files=files, error=str(error))
     except OSError as error:
@@ -91,12 +95,23 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
     return WebServerConfig(
         files=files,
         sites=sites.tls,
+        load_error=_describe_missing_files(files, sites),
         server_sites=sites,
         leaves=dict(read_site_leaves(files, sites.tls)),
         tls_names=frozenset(name for site in sites.tls for name in site.names),
         plain_site_files=plain_site_files,
         server_id=f"{listener.service.container}:{sites.main_file}" if sites.main_file else "",
     )
+
+
+def _describe_missing_files(files: ConfigFiles, sites: ServerSites) -> str:
+    """Return a clause that names the missing files among those that the reading has not needed; empty for none."""
+    if sites.main_file is None:  # HAProxy's `crt` may name an alias, or several files by their common stem
+        return ""
+    paths = {reference.path for reference in sites.references}
+    paths.update(file for site in sites.tls for file in site.certificate_files)
+    missing = sorted(map(str, filter(files.is_missing, paths)))
+    return f"{format_truncated_name_list(missing)} can't be found" if missing else ""
 
 
 def _read_nginx(files: ConfigFiles, process: Path) -> ServerSites:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.web_config.model import WebConfigBroken, WebConfigUnreadable
 from acme_manager.common.util.files import get_file_fingerprints
 
 _MAX_TOTAL_BYTES = 64 << 20
@@ -53,7 +53,17 @@ class ConfigFiles:
             with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
                 return stream.read(size).decode("utf-8", "surrogateescape")
         except OSError as error:
-            raise WebConfigUnreadable(f"{path} can't be read: {error.strerror}") from error
+            is_missing = isinstance(error, FileNotFoundError) and _is_literal(path)
+            error_class = WebConfigBroken if is_missing else WebConfigUnreadable
+            raise error_class(f"{path} can't be read: {error.strerror}") from error
+
+    def is_missing(self, path: Path) -> bool:
+        """Return True only if a file certainly doesn't exist, and not if this process can't tell."""
+        try:
+            self._access(path).stat()
+        except (OSError, ValueError, WebConfigUnreadable) as error:
+            return isinstance(error, FileNotFoundError) and _is_literal(path)
+        return False
 
     def exists(self, path: Path) -> bool:
         """Return True if a file or folder exists."""
@@ -136,6 +146,11 @@ class ConfigFiles:
             if links > _MAX_LINKS_PER_PATH:
                 raise WebConfigUnreadable(f"{path} can't be read: too many levels of symbolic links")
         return self._root / resolved
+
+
+def _is_literal(path: Path) -> bool:
+    """Return False for a pattern, a path with a variable, and a value such as `data:…` or `pkcs11:…`."""
+    return not _has_wildcard(str(path)) and set(str(path)).isdisjoint("$:")
 
 
 def _has_wildcard(text: str) -> bool:

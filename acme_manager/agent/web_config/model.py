@@ -21,6 +21,10 @@ class WebConfigUnreadable(AcmeManagerError):
     """A web server's configuration can't be read or parsed; the message says why."""
 
 
+class WebConfigBroken(WebConfigUnreadable):
+    """A configuration lacks a file or has a syntax error, so the web server can't load the configuration either."""
+
+
 class Directive(msgspec.Struct, frozen=True):
     """A directive: its words, its offsets in the text of `path`, and its children, which begin at `body_start`."""
 
@@ -89,7 +93,7 @@ def split_host_and_port(address: str, default_port: int) -> tuple[str, int]:
     return address.removesuffix(":*").strip("[]"), default_port
 
 
-def build_syntax_error(path: Path, text: str, offset: int) -> WebConfigUnreadable:
+def build_syntax_error(path: Path, text: str, offset: int) -> WebConfigBroken:
     """Return the error for a file that can't be parsed at an offset."""
     line = text.count("\n", 0, offset) + 1
-    return WebConfigUnreadable(f"{path} can't be parsed at line {line}: check the file's syntax")
+    return WebConfigBroken(f"{path} can't be parsed at line {line}: check the file's syntax")

@@ -49,6 +49,7 @@ class ManualStepCode(enum.StrEnum):
     RELOAD_FAILED = "reload_failed"
     STALE_MOUNT = "stale_mount"  # a container has mounted an earlier version
     MISSING_CHAIN = "missing_chain"
+    WEB_SERVER_BROKEN = "web_server_broken"  # the configuration of a running web server no longer loads
     OTHER = "other"
 
 
@@ -56,7 +57,8 @@ class ManualStepCode(enum.StrEnum):
 class ManualStep:
     """Work that an agent has left for an administrator.
 
-    - `code`: `not_listed`, `older_version`, `order_failed`, `reload_failed`, `stale_mount`, `missing_chain` or `other`.
+    - `code`: `not_listed`, `older_version`, `order_failed`, `reload_failed`, `stale_mount`, `missing_chain`,
+      `web_server_broken` or `other`.
     - `certificate`: the certificate's name, or `issuer/domain`.
     - `action`: the agent's operation that has failed, such as `fetch`.
     - `topic`: identifies a step that concerns no single certificate.

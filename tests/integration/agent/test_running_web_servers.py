@@ -102,11 +102,22 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
             await prober.probe_services(installed)
             assert not prober.gaps
 
+        assert not await prober.find_restart_risks(observations["wild"], tmp_path)
+        if kind != "haproxy":
+            (tmp_path / "other.pem").unlink()
+            observations = await prober.probe_services(installed)
+            (risk,) = await prober.find_restart_risks(observations["wild"], tmp_path)
+            assert "other.pem can't be found" in risk.message
+
         (tmp_path / "config").unlink()
         assert await prober.have_services_changed()
         await prober.probe_services(installed)
         (gap,) = prober.gaps["wild"]
         assert "config can't be read" in gap.message
         assert not await prober.have_services_changed()
+        assert not await prober.find_restart_risks([], tmp_path), "the web server may be unrelated"
+        prober.record_file_read(observations["wild"][0].listener.service, "wild")
+        (risk,) = await prober.find_restart_risks([], tmp_path)
+        assert "won't survive a restart" in risk.message
     finally:
         server.kill()

@@ -80,7 +80,7 @@ TESTED_ELSEWHERE = {
         "refused agents",
     ],
     "unit/server/services/monitoring/alerts/test_alerts.py": ["operation paused"],
-    "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed"],
+    "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed", "broken web server"],
     "unit/server/services/monitoring/catalogue/test_catalogue.py": ["no_issuer", "held"],
     "unit/server/services/monitoring/notifications/test_heartbeat.py": ["heartbeat"],
     "unit/server/services/monitoring/notifications/test_lasting_alerts.py": [

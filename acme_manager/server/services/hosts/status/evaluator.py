@@ -30,7 +30,7 @@ from acme_manager.domain.health.status_labels import (
     REVOKED_ON_HOST_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
-from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.sentences import punctuate
@@ -225,6 +225,11 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return [deployment for deployment in unverified if deployment.installed.unseen]
 
     @property
+    def has_broken_web_server(self) -> bool:
+        """Whether the configuration of a running web server no longer loads."""
+        return any(step.code == ManualStepCode.WEB_SERVER_BROKEN for step in self.manual_steps)
+
+    @property
     def expiring_crls(self) -> Sequence[HostCrl]:
         """The installed CRLs that expire soon or have expired."""
         return [crl for crl in self.crls if crl.expiring]
@@ -277,6 +282,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self.get_runbook_steps("host CRL")
         other_problems = (
             ("missing chain", self.deployments_without_chain),
+            ("broken web server", self.has_broken_web_server),
             ("undone", self.undone),
             ("twice", self.doubled),
             ("cloned host", self.cloned_token_id),

@@ -57,7 +57,7 @@ def _iter_problems(host: HostStatus) -> Iterator[Status]:
 
 def _iter_agent_problems(host: HostStatus) -> Iterator[Status]:
     if host.undone:
-        yield Status(Severity.WARN, "Manual step needed")
+        yield Status(Severity.WARN, "Won't survive a restart" if host.has_broken_web_server else "Manual step needed")
     if host.doubled:
         yield Status(Severity.WARN, "Duplicate host name")
     if host.cloned_token_id:

@@ -99,6 +99,8 @@ class DeploymentCauses:
         if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
             causes = [self._find_manual_step_cause(host, step) for step in host.manual_steps]
             return causes[0] if all(causes) else ""
+        if facts.kind is HostProblemKind.UNVERIFIABLE and host.has_broken_web_server:
+            return self._manual_steps.get(host.alert_key, "")
         if facts.kind is HostProblemKind.CRL:
             stopped_agent = self._stopped_agents.get(host.alert_key)
             return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])

@@ -385,7 +385,8 @@ def _build_manual_steps_alert(group: _HostGroup) -> Alert:
     steps = [step for host in group.hosts for step in host.manual_steps]
     lines = format_faults(group.hosts, attrgetter("manual_steps"))
     page = _build_group_url(group)
-    alert = build_runbook_alert(f"{first.alert_key} undone", "undone", _format_names(group), reason=lines, page=page)
+    runbook_key = "broken web server" if first.has_broken_web_server else "undone"
+    alert = build_runbook_alert(f"{first.alert_key} undone", runbook_key, _format_names(group), reason=lines, page=page)
     if any(step.has_fix for step in steps):
         return _replace_advice(alert, get_runbook_entry(alert.runbook_key).summary, lines)
     return alert

@@ -13,6 +13,7 @@ from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_p
 from acme_manager.common.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
 from acme_manager.domain.orders.causes import classify_issuance_error
@@ -20,7 +21,7 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.server.actions.dns import DnsTestResult
 from tests.fakes.hierarchy import to_pem
-from tests.unit.server.api.harness import Api, open_api
+from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, send
 from tests.unit.server.services.features.endpoints.monitoring import (
     INTERMEDIATE,
@@ -304,3 +305,18 @@ def test_agent_names_each_site_with_a_wrong_certificate() -> None:
     )
     result = select_worst_probe_result([first, select_worst_probe_result(others), first])
     assert ServedCertificateProbe(why=f"{result.message}; retried later").names_with_wrong_certificate == names
+
+
+async def test_broken_web_server_is_one_alert_that_predicts_the_failed_restart() -> None:
+    async with open_api() as api:
+        publish(api, SHOP, days_left=80, serial="a1")
+        step = ManualStep(code=ManualStepCode.WEB_SERVER_BROKEN, topic="nginx", message="options.conf can't be read")
+        installed = InstalledCertificate(issuer="test", domain=SHOP, fingerprint="a1", unseen="the sites are unknown")
+        host_report = AgentHostReport(
+            host="web", certificates=(installed,), undone=(step.message,), manual_steps=(step,)
+        )
+        api.services.hosts.reports.accept_report("alice", host_report)
+        assert await list_subjects(api) == [["web", "web"]]
+        (alert,) = await (await api.client.get("/api/v1/alerts", headers=ADMIN)).get_json()
+        assert alert["title"] == "A web server on web won't survive a restart"
+        assert step.message in alert["detail"]
