@@ -16,6 +16,7 @@ _COMMANDS_BY_STEP = {
     "certificate": "acme-manager certificate request DOMAIN",
     "host": "acme-manager host add DOMAIN",
     "notifications": "acme-manager receiver create NAME --type slack",
+    "heartbeat": "acme-manager-server init --heartbeat",
     "backup": "acme-manager-server backup-schedule --folder=/mnt/NAME",
 }
 _STEP = click.Choice([*_COMMANDS_BY_STEP])
@@ -45,7 +46,8 @@ _COLUMNS: Columns = {
     "--dismiss",
     multiple=True,
     type=_STEP,
-    help="Dismiss this step, also in the web UI. Dismiss 'backup' if you back up another way.",
+    help="Dismiss this step, also in the web UI. Dismiss 'backup' if you back up another way, and 'heartbeat' if you "
+    "monitor the server another way.",
 )
 @click.option("--restore", multiple=True, type=_STEP, help="Show this dismissed step again.")
 @click.pass_obj

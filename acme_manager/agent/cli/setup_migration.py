@@ -41,6 +41,10 @@ from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus,
 
 _CONTINUE_ADVICE = f"To continue the migration, run `{RETRY_COMMAND}`."
 _UNDO_ADVICE = "To undo the migration, run `sudo acme-manager-client setup --undo`."
+_HEARTBEAT_ADVICE = (
+    "Renewals now depend on the server, and a stopped server can't notify anybody. To have an external monitor alert "
+    "you, add a notification receiver, and run `sudo acme-manager-server init --heartbeat` on each server node."
+)
 
 
 def migrate_host(
@@ -174,6 +178,8 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
     print()
     if migrated:
         print("The migrated certificates renew automatically." if places.has_systemd_service else NO_SERVICE_NOTICE)
+        if status.lacks_heartbeat:
+            print(_HEARTBEAT_ADVICE)
     if not migration.is_finished:
         print(f"Follow the advice above. Then finish the migration with `{RETRY_COMMAND}`.")
     print(_UNDO_ADVICE)

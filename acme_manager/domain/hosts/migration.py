@@ -174,6 +174,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `confirmation_url`: the page on which a person confirms the proposal.
     - `certificates`: the selected certificates; empty before the confirmation.
     - `warnings`: why names that were given in advance get no certificate.
+    - `lacks_heartbeat`: true if the server calls no heartbeat monitor.
     - `token`: the host's new API token, only in the response that creates the token.
     """
 
@@ -186,4 +187,5 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     confirmation_url: str = ""
     certificates: tuple[SelectedCertificate, ...] = ()
     warnings: tuple[str, ...] = ()
+    lacks_heartbeat: bool = False
     token: str = ""

@@ -33,6 +33,10 @@ _TITLES_AND_DESCRIPTIONS = {
         "Set up notifications",
         "Send alerts to a chat, PagerDuty, email or a webhook.",
     ),
+    ChecklistStep.HEARTBEAT: (
+        "Set up a heartbeat",
+        "A stopped server renews nothing and can't notify you. Let an external monitor alert you instead.",
+    ),
     ChecklistStep.BACKUP: ("Set up backups", "Keep a daily backup off this server, to survive the loss of its disk."),
 }
 
@@ -69,6 +73,7 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ChecklistStep.CERTIFICATE: has_user_certificates(),
         ChecklistStep.HOST: await _has_verified_host(),
         ChecklistStep.NOTIFICATIONS: services.monitoring.notifier.has_receiver_for_all_alerts,
+        ChecklistStep.HEARTBEAT: bool(services.settings.config.common.heartbeat_url),
         ChecklistStep.BACKUP: services.backups.status.is_set_up,
     }
     # After the setup, a failure is an incident, which must not bring the checklist back.

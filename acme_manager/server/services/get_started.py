@@ -35,6 +35,7 @@ class ChecklistStep(enum.StrEnum):
     CERTIFICATE = "certificate"
     HOST = "host"
     NOTIFICATIONS = "notifications"
+    HEARTBEAT = "heartbeat"  # dismissing this step means "I monitor the server another way"
     BACKUP = "backup"  # dismissing this step means "I back up another way"
 
 
@@ -46,7 +47,12 @@ class DismissedChecklistSteps:
         self._records = deps.collections.open(DISMISSED_STEPS)
 
     def __contains__(self, step: ChecklistStep) -> bool:
-        return bool(self._records.table.get(step))
+        is_dismissed = self._records.table.get(step)
+        if is_dismissed is None and step is ChecklistStep.HEARTBEAT:
+            # Heartbeats need a receiver. This also keeps a checklist hidden that was dismissed without this step, as
+            # releases up to 0.5.0 do.
+            return ChecklistStep.NOTIFICATIONS in self
+        return bool(is_dismissed)
 
     async def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
         """Dismiss steps, or show them again. Raises Conflict, Unavailable."""

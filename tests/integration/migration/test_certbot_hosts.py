@@ -123,7 +123,8 @@ async def migrate(lab: Lab, machine: Machine, *, exit_code: int = 0) -> tuple[st
 
 
 async def migrate_nginx(lab: Lab, machine: Machine) -> None:
-    _, confirmation = await migrate(lab, machine)
+    output, confirmation = await migrate(lab, machine)
+    assert "init --heartbeat" in output
     assert all(text in confirmation for text in (HOOK, f"Missing from DNS: {DEAD_NAME}", "/usr/local/etc")), (
         confirmation
     )

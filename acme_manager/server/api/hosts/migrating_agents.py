@@ -185,6 +185,7 @@ def _build_status(migration: Migration) -> MigrationStatus:
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
         warnings=migration.warnings,
+        lacks_heartbeat=not current_services().settings.config.common.heartbeat_url,
     )
 
 

@@ -21,7 +21,7 @@ _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in wit
 
 {issuer_step}To get certificates for a web server, click "Add a host" on the Hosts page.
 That also migrates a host from certbot, acme.sh or lego. For other uses, request a certificate on the Certificates page.
-{secret}
+{secret}{heartbeat}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
     {pin}
@@ -37,7 +37,7 @@ Keep the configuration and its secrets off this machine. With embedded storage, 
 restore needs storage.secret and one backup file. Settings > Backups shows how to copy backups off the volume.
 
     docker cp CONTAINER:{config_dir} acme-manager-config
-
+{heartbeat}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
     {pin}
@@ -50,6 +50,12 @@ Keep the storage secret off this machine, for example in a password manager:
 A restore needs that secret and one backup file. The daily backups are on this disk, so add a mounted folder:
 
     acme-manager-server backup-schedule --folder=/mnt/nas{flags}
+"""
+_HEARTBEAT_REMINDER = """
+A stopped server renews nothing and can't notify you. Add a notification receiver, and then set up a heartbeat to an
+external monitor, such as Healthchecks or Uptime Kuma:
+
+    {prefix}acme-manager-server init --heartbeat{flags}
 """
 _SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
@@ -64,10 +70,15 @@ def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_r
     """Return the instructions that follow the setup. They depend on whether the server is already running."""
     config = load_installed_config(places)
     tls = config.tls
+    heartbeat = ""
+    if not config.common.heartbeat_url:
+        prefix = "docker exec -it CONTAINER " if is_in_container() else ""
+        heartbeat = _HEARTBEAT_REMINDER.format(prefix=prefix, flags=places.path_flags_suffix)
     if is_in_container():
         return _CONTAINER_NEXT_STEPS_TEMPLATE.format(
             begin=_RUNNING_NOTICE if is_running else _CONTAINER_START_INSTRUCTIONS,
             config_dir=places.config_dir,
+            heartbeat=heartbeat,
             pin=ServerIdentity(tls.secret).pin,
         )
     return _NEXT_STEPS_TEMPLATE.format(
@@ -75,6 +86,7 @@ def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_r
         secret=_BACKUP_REMINDER.format(path=places.storage_secret_file, flags=places.path_flags_suffix)
         if config.embedded
         else "",
+        heartbeat=heartbeat,
         flags=places.path_flags_suffix,
         issuer_step="" if has_issuer else "Add an issuer first. ",
         address=join_host_port(tls.server_name or detect_local_address(), 8989),

@@ -540,3 +540,11 @@ def test_install_command_of_a_staging_certificate_leaves_a_trusted_mail_certific
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
     assert host.setup("--server=https://acme.test", "--target=mail", f"--folder={host.root}/mail", "--yes") == 1
     assert ("staging CA" in host.output, host.places.config.exists()) == (True, False)
+
+
+@pytest.mark.parametrize("lacks_heartbeat", [False, True])
+def test_last_lines_mention_the_heartbeat_while_the_server_has_none(empty_host, lacks_heartbeat):
+    empty_host.add_site("new.test")
+    empty_host.server.status = replace(empty_host.server.status, lacks_heartbeat=lacks_heartbeat)
+    assert empty_host.migrate() == 0, empty_host.output
+    assert ("init --heartbeat" in empty_host.output) == lacks_heartbeat

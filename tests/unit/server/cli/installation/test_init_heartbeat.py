@@ -29,3 +29,9 @@ def test_url_is_set_replaced_and_removed(flags, run, places, monkeypatch):
 
 def test_prompt_does_not_echo_the_url():
     assert is_secret_variable("HEARTBEAT_URL")
+
+
+@pytest.mark.parametrize("words", [(), ("--heartbeat",)])
+def test_next_steps_mention_the_heartbeat_unless_a_url_is_set(run, monkeypatch, words):
+    monkeypatch.setenv("HEARTBEAT_URL", URL)
+    assert ("init --heartbeat" in run(init, *NEW, *words)) == (not words)

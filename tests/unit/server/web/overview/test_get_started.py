@@ -27,6 +27,11 @@ async def press(admin: Browser, text: str) -> None:
     assert (await admin.submit(Form.read(form))).goes_to == "./"
 
 
+async def dismiss(admin: Browser, steps: str) -> None:
+    form = (await admin.get()).id("get-started").all("form")[0]
+    await admin.submit(Form.read(form), steps=steps)
+
+
 def report_host(api: Api, probe: ServedCertificateProbe | None) -> None:
     installed = InstalledCertificate(issuer="test", domain=certificate_params().domain, fingerprint="a", served=probe)
     api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
@@ -63,12 +68,34 @@ async def test_dismissal_applies_to_all_administrators_and_can_be_undone() -> No
     async with open_api() as api:
         admin = await administrator(api)
         colleague = await administrator(api)
-        await admin.submit((await admin.get()).form("get-started"), steps="dns")
+        await dismiss(admin, "dns")
         assert await get_next_step(colleague) == "Request a certificate"
         await press(colleague, "Restore Add DNS credentials")
         assert await get_next_step(admin) == "Add DNS credentials"
         await press(admin, "Dismiss")
         assert await get_next_step(colleague) == ""
+
+
+async def test_heartbeat_step_is_open_until_a_url_is_set_and_follows_a_dismissal_of_notifications() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+
+        async def get_status() -> str:
+            checklist = await (await api.client.get("/api/v1/get-started", headers=ADMIN)).get_json()
+            return next(step["status"] for step in checklist["steps"] if step["step"] == "heartbeat")
+
+        assert await get_status() == "open"
+        await dismiss(admin, "notifications")
+        assert await get_status() == "dismissed"
+        await press(admin, "Restore Set up a heartbeat")
+        await press(admin, "Dismiss")
+        assert await get_next_step(admin) == "Set up a heartbeat"
+        await press(admin, "I monitor the server another way")
+        assert await get_next_step(admin) == ""
+        config = api.services.settings.config
+        common = attrs.evolve(config.common, heartbeat_url="https://monitor.test/")
+        api.services.settings.apply_config(attrs.evolve(config, common=common))
+        assert await get_status() == "done"
 
 
 @pytest.mark.exhaustive
@@ -104,5 +131,5 @@ async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_ch
         api.harness.issuer_health.record_check("test", None)
         await api.harness.certificates.request(ALICE, certificate_params())
         assert await get_next_step(admin) == "Fix the DNS credentials"
-        await admin.submit((await admin.get()).form("get-started"), steps="host notifications")
+        await dismiss(admin, "host notifications")
         assert await get_next_step(admin) == ""
