@@ -9,15 +9,18 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from tests.runner.worker import Completion, read_cpu_seconds
-
 if TYPE_CHECKING:
     from pathlib import Path
 
     import pytest
 
+    from tests.runner.worker import Completion
+
 _SLOWEST_FILE_COUNT = 20
 _MAX_ERROR_CHARACTERS = 300
+# The summary has a row for each subfolder of these folders. The first match counts.
+_SUBDIVIDED_FOLDERS = ("tests/unit/server/", "tests/unit/", "tests/integration/", "tests/", "")
+_RUNNER_ROW = "(collection and scheduling)"
 
 
 @attrs.define(eq=False)
@@ -74,12 +77,12 @@ class Results:
 
     def print_summary(self) -> None:
         """Print the CPU times, the failed tests, the reasons for skips, and last the total."""
-        suite_seconds = Counter[str]()
+        folder_seconds = Counter({_RUNNER_ROW: time.process_time()})
         for file, cpu_seconds in self._cpu_seconds.items():
-            suite_seconds[_find_suite(file)] += cpu_seconds
-        _print_cpu_table("Suite", suite_seconds.most_common())
+            folder_seconds[_find_summary_folder(file)] += cpu_seconds
         _print_cpu_table("Slowest files", self._cpu_seconds.most_common(_SLOWEST_FILE_COUNT))
-        self.print_progress(f"{read_cpu_seconds():.0f} CPU seconds")
+        _print_cpu_table("Folder", folder_seconds.most_common())
+        self.print_progress(f"{folder_seconds.total():.0f} CPU seconds")
         for name in sorted(self.failed):
             error = self._errors.get(name)
             print(f"FAILED {name} - {error}" if error else f"FAILED {name}")
@@ -103,11 +106,11 @@ def _summarize_error(traceback: str) -> str:
     return " ".join(error_lines or grouped_errors[-1:])[:_MAX_ERROR_CHARACTERS]
 
 
-def _find_suite(file: str) -> str:
-    """Return a test file's folder directly below `tests`, or one level deeper for unit and integration tests."""
-    folders = file.split("/")[:-1]
-    depth = 3 if file.startswith(("tests/unit/", "tests/integration/")) else 2
-    return "/".join(folders[:depth])
+def _find_summary_folder(file: str) -> str:
+    """Return the folder under which the summary counts a test file."""
+    parent = next(folder for folder in _SUBDIVIDED_FOLDERS if file.startswith(folder))
+    subfolder, separator, _ = file.removeprefix(parent).partition("/")
+    return parent + subfolder if separator else parent.removesuffix("/")
 
 
 def _print_cpu_table(heading: str, rows: list[tuple[str, float]]) -> None:

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import attrs
 
+from tests.runner.cpu_time import read_tree_cpu_seconds
 from tests.support.network_location import call_libc
 from tests.support.priority import COMPUTING_NICENESS, set_session_niceness
 from tests.support.private_network import enter_private_network
@@ -40,7 +41,10 @@ class PhaseReport:
 
 @attrs.frozen
 class Completion:
-    """Says that the current test has finished. The CPU time includes the child processes that have exited."""
+    """Says that the current test has finished.
+
+    Measuring takes longer than many tests, so a worker's last test of a file reports the CPU time of the whole file.
+    """
 
     wall_seconds: float
     cpu_seconds: float
@@ -69,6 +73,7 @@ class Worker:
 
     _session: pytest.Session
     _connection: Connection
+    _reported_cpu_seconds: float = 0.0
 
     def run_tests(self) -> None:
         """Run tests until the controller has none left."""
@@ -78,9 +83,10 @@ class Worker:
         while item is not None and not session.shouldfail:
             next_item = self._request_test()  # pytest keeps the fixtures that the next test shares
             started_at = time.monotonic()
-            cpu_seconds_before = read_cpu_seconds()
             session.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
-            self._connection.send(Completion(time.monotonic() - started_at, read_cpu_seconds() - cpu_seconds_before))
+            is_last_of_file = next_item is None or next_item.path != item.path
+            cpu_seconds = self._take_unreported_cpu_seconds() if is_last_of_file else 0.0
+            self._connection.send(Completion(time.monotonic() - started_at, cpu_seconds))
             if session.shouldstop:
                 raise session.Interrupted(session.shouldstop)
             item = next_item
@@ -99,8 +105,7 @@ class Worker:
         index = self._connection.recv()
         return None if index is None else self._session.items[index]
 
-
-def read_cpu_seconds() -> float:
-    """Return the CPU time of this process and of the child processes that it has waited for."""
-    times = os.times()
-    return times.user + times.system + times.children_user + times.children_system
+    def _take_unreported_cpu_seconds(self) -> float:
+        unreported = read_tree_cpu_seconds(os.getpid()) - self._reported_cpu_seconds
+        self._reported_cpu_seconds += unreported
+        return unreported

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 from tests.support.program import new_folder
@@ -65,7 +65,7 @@ def main(number: str, script: str, imports: str) -> None:
     """Run the script in a fork for each connection."""
     exec(imports, {})
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the forks are never waited for
+    signal.signal(signal.SIGCHLD, _reap_forks)
     listener = socket.socket(fileno=int(number))
     while True:
         connection, _ = listener.accept()
@@ -75,6 +75,13 @@ def main(number: str, script: str, imports: str) -> None:
             connection.send(bytes([code]))
             os._exit(code)
         connection.close()
+
+
+def _reap_forks(_number: int, _frame: object) -> None:
+    """Wait for the forks that have exited. If the signal were ignored, their CPU time would count for no test."""
+    with suppress(ChildProcessError):
+        while os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG):
+            pass
 
 
 def _run(connection: socket.socket, script: str) -> int:

@@ -20,6 +20,15 @@ from tests.support.priority import COMPUTING_NICENESS
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 300
 PASSING = "def test_passes(): pass"
+COMPUTING_CHILD = """
+    def compute_in_child():
+        pid = os.fork()
+        if pid == 0:
+            while time.process_time() < 0.35:
+                pass
+            os._exit(0)
+        return pid
+"""
 ENDLESS = f"""
     def test_fails():
         assert False
@@ -112,29 +121,37 @@ def test_each_test_is_collected_once_runs_once_and_counts_once(tmp_path):
     assert (tmp_path / "timings").read_text().split()[2::3] == ["file", "tests/unit/test_a.py"]
 
 
-def test_summary_lists_cpu_time_of_suites_and_files_with_child_processes(tmp_path):
-    computing = """
-        def test_computes_in_a_child():
-            if os.fork() == 0:
-                while time.process_time() < 0.3:
-                    pass
-                os._exit(0)
-            os.wait()
+def test_summary_lists_cpu_time_of_folders_and_files_with_child_processes(tmp_path):
+    waits = f"""{COMPUTING_CHILD}
+    def test_child_has_exited():
+        os.waitpid(compute_in_child(), 0)
     """
-    sources = {"simulation/ring/test_a.py": PASSING, "unit/x/test_b.py": computing, "unit/x/y/test_c.py": computing}
+    shares_server = f"""{COMPUTING_CHILD}
+    def test_child_is_never_waited_for():
+        os.waitid(os.P_PID, compute_in_child(), os.WEXITED | os.WNOWAIT)
+
+    {PASSING}
+    """
+    sources = {
+        "simulation/ring/test_a.py": PASSING,
+        "unit/x/test_b.py": waits,
+        "unit/x/y/test_c.py": waits,
+        "unit/server/z/test_d.py": shares_server,
+    }
     _, lines = run(tmp_path, sources, "all")
-    suites = parse_cpu_table(lines, "Suite")
+    folders = parse_cpu_table(lines, "Folder")
     files = parse_cpu_table(lines, "Slowest files")
-    assert list(suites) == ["tests/unit/x", "tests/simulation"]
-    assert suites["tests/unit/x"] >= 0.6
+    assert folders.keys() == {"tests/unit/x", "tests/unit/server/z", "tests/simulation", "(collection and scheduling)"}
+    assert folders["tests/unit/x"] >= 0.6
+    assert folders["tests/unit/server/z"] >= 0.3
     assert files.keys() == {f"tests/{name}" for name in sources}
     assert list(files.values()) == sorted(files.values(), reverse=True)
-    assert lines[-1] == "3 passed, 0 failed, 0 skipped"
+    assert lines[-1] == "5 passed, 0 failed, 0 skipped"
 
 
 def parse_cpu_table(lines, heading):
     start = lines.index(f"CPU seconds  {heading}") + 1
-    rows = [line.split() for line in lines[start : lines.index("", start)]]
+    rows = [line.split(maxsplit=1) for line in lines[start : lines.index("", start)]]
     return {name: float(seconds) for seconds, name in rows}
 
 
