@@ -78,7 +78,7 @@ async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: 
             await cluster.command(first, "storage", *words)
             if words[0] == "snapshot":
                 await lose_all_data_and_allow_an_empty_start(cluster)
-        await eventually(lambda: advises(first, "To switch the whole cluster to this node's storage"))
+        await eventually(lambda: advises(first, "Switching the whole cluster to this node's storage"))
         async with first.anonymous(**AS_ADMINISTRATOR) as client:
             (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
         await eventually(lambda: shows(first, tokens[0]))
