@@ -35,7 +35,7 @@ class DebianContainer:
         self.root = root
         self.leader = leader
         self.typed: list[str] = []
-        self._nsenter_command = [
+        self.nsenter_command = [
             "nsenter",
             f"--target={leader}",
             "--mount",
@@ -59,7 +59,7 @@ class DebianContainer:
             "LC_ALL": "C.UTF-8",
         }
         process = subprocess.run(
-            [*self._nsenter_command, "/bin/sh", "-ec", script],
+            [*self.nsenter_command, "/bin/sh", "-ec", script],
             env=environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -112,7 +112,7 @@ def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[
         system = DebianContainer(root, _wait_for_init_pid(process))
         system.run("until systemctl is-system-running --wait | grep -E 'running|degraded'; do sleep 0.2; done")
         yield system
-        system.run("systemctl poweroff")
+        system.run("systemctl start --no-block poweroff.target")  # `systemctl poweroff` would first start logind
         process.wait(_BOOT_TIMEOUT_SECONDS)
     finally:
         _stop_container(process)

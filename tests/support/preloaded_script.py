@@ -7,6 +7,7 @@ import gc
 import json
 import os
 import runpy
+import select
 import signal
 import socket
 import subprocess
@@ -62,26 +63,35 @@ def preloaded_admin_cli(folder: Path) -> AbstractContextManager[Path]:
 
 
 def main(number: str, script: str, imports: str) -> None:
-    """Run the script in a fork for each connection."""
+    """Run the script in a fork for each connection, and answer with the fork's exit code.
+
+    The fork can't send that code itself, because the script may replace itself with another program.
+    """
     exec(imports, {})
     gc.freeze()
-    signal.signal(signal.SIGCHLD, _reap_forks)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an ignored signal is inherited, and would discard the exit codes
     listener = socket.socket(fileno=int(number))
+    connections_by_pidfd: dict[int, socket.socket] = {}
     while True:
-        connection, _ = listener.accept()
-        if os.fork() == 0:
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            code = _run(connection, script)
-            connection.send(bytes([code]))
-            os._exit(code)
-        connection.close()
+        readable, _, _ = select.select([listener.fileno(), *connections_by_pidfd], [], [])
+        for descriptor in readable:
+            if descriptor in connections_by_pidfd:
+                _send_exit_code(descriptor, connections_by_pidfd.pop(descriptor))
+                continue
+            connection, _ = listener.accept()
+            pid = os.fork()
+            if pid == 0:
+                os._exit(_run(connection, script))
+            connections_by_pidfd[os.pidfd_open(pid)] = connection
 
 
-def _reap_forks(_number: int, _frame: object) -> None:
-    """Wait for the forks that have exited. If the signal were ignored, their CPU time would count for no test."""
-    with suppress(ChildProcessError):
-        while os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG):
-            pass
+def _send_exit_code(pidfd: int, connection: socket.socket) -> None:
+    """Reap a fork that has exited, and send its exit code as a shell would report it."""
+    result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+    os.close(pidfd)
+    exit_code = result.si_status if result.si_code == os.CLD_EXITED else 128 + result.si_status
+    with connection, suppress(ConnectionError):  # a test may have killed the stand-in
+        connection.send(bytes([exit_code]))
 
 
 def _run(connection: socket.socket, script: str) -> int:

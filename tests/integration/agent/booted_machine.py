@@ -12,6 +12,7 @@ import pytest
 from scripts.packages.system import DebianContainer, boot_container
 from tests.support import closing_check
 from tests.support.namespace_hosts import why_no_hosts
+from tests.support.preloaded_script import preloaded
 from tests.support.program import find_program
 
 ROOT = Path(__file__).parents[3]
@@ -28,14 +29,24 @@ BindReadOnlyPaths={" ".join(_CHECKOUT_FOLDERS)}
 END
 done
 """
+_AGENT_PROGRAM = Path(sys.executable).with_name("acme-manager-client")
+_AGENT_IMPORTS = """
+import cryptography.hazmat.backends.openssl, httpcore
+from acme_manager.agent.cli import main, service_main, setup_host
+from acme_manager.agent.commands import subcommands
+"""
 
 
 class _CheckedContainer(DebianContainer):
-    """A container whose commands for the agent involve the closing check."""
+    """A container whose commands for the agent involve the closing check. Scripts search `first_path` first."""
+
+    def __init__(self, container: DebianContainer, first_path: Path | None = None) -> None:
+        super().__init__(container.root, container.leader)
+        self._path_assignment = f"PATH={first_path}:$PATH\n" if first_path else ""
 
     def run(self, script: str, *, fails: bool = False) -> str:
         closing_check.before_command(script)
-        return super().run(script, fails=fails)
+        return super().run(self._path_assignment + script, fails=fails)
 
 
 @contextmanager
@@ -59,7 +70,20 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
     with boot_container(
         root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
     ) as system:
-        yield _CheckedContainer(system.root, system.leader)
+        yield _CheckedContainer(system)
+
+
+@contextmanager
+def booted_machine_with_preloaded_agent(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
+    """Like `booted_machine`, but the test's scripts fork the agent's commands from a preloaded process.
+
+    These commands have no terminal. Services still start the real program.
+    """
+    with booted_machine(tmp_path, *programs, nspawn_options=[f"--bind={tmp_path}"]) as machine:
+        # As an orphan in the container, the preloaded process exits with the container.
+        via = (*machine.nsenter_command, "env", "-C", str(ROOT), "setsid", "--fork")
+        with preloaded(tmp_path, _AGENT_PROGRAM, _AGENT_IMPORTS, via=via) as stand_in:
+            yield _CheckedContainer(machine, first_path=stand_in.parent)
 
 
 def wait_for_shell_condition(system: DebianContainer, condition: str) -> None:

@@ -18,7 +18,7 @@ import trio
 import yaml
 
 from scripts.packages.system import DebianContainer
-from tests.integration.agent.booted_machine import UNIT, booted_machine, wait_for_shell_condition
+from tests.integration.agent.booted_machine import UNIT, booted_machine_with_preloaded_agent, wait_for_shell_condition
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
 from tests.integration.agent.printed_lines import read_printed_lines
 from tests.integration.site import eventually
@@ -163,7 +163,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
     """All targets share one certificate and a sandboxed agent. Each target in `alone_first` also gets a new host."""
     java = f"{find_program('java')} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC @/opt/options /opt/Shop.java"
     with (
-        booted_machine(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine,
+        booted_machine_with_preloaded_agent(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine,
         open_machine_server(machine, tmp_path) as server,
     ):
         host = Host(machine, server)

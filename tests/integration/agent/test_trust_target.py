@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from tests.integration.agent.booted_machine import booted_machine, wait_for_shell_condition
+from tests.integration.agent.booted_machine import booted_machine_with_preloaded_agent, wait_for_shell_condition
 from tests.integration.agent.machine_server import OWNER, open_machine_server
 from tests.integration.agent.printed_lines import read_printed_lines
 from tests.integration.site import eventually
@@ -33,7 +33,7 @@ WORKER = f"/certificate/{CLIENT_ISSUER}/worker?owner={OWNER}"
 
 def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path) -> None:
     with (
-        booted_machine(tmp_path, "systemd-nspawn", "nginx") as machine,
+        booted_machine_with_preloaded_agent(tmp_path, "systemd-nspawn", "nginx") as machine,
         open_machine_server(machine, tmp_path) as server,
     ):
         machine.run(PREPARE)
