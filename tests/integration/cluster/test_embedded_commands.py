@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, until_written
-from tests.integration.site import eventually
+from tests.integration.site import case, eventually
 from tests.integration.storage.markers import REFUSAL, wait_for_markers
 from tests.support.embedded_cluster import (
     GAP,
@@ -25,72 +25,78 @@ from tests.support.node import AS_ADMINISTRATOR, Node
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 
-async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path) -> None:
+async def test_own_and_foreign_snapshots_are_restored(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        first, second, third = cluster.nodes
-        for node in cluster.nodes:
-            cluster.configure(node, snapshot_path=str(tmp_path / "regular"))
-        first.program.start()
-        second.program.start()
-        await cluster.until_said("waiting for 127.0.0.3")
-        assert "127.0.0.3 can join" in await cluster.command(first, "storage", "create")
-        await cluster.until_whole(1)
-        third.program.start()
-        await cluster.until_whole()
-        token = await until_written(first)
-        await eventually(lambda: is_noted(first, "storage.create"))
-        snapshot = tmp_path / "snapshot"
-        for node in cluster.nodes:
-            assert "written and verified" in await cluster.command(node, "storage", "snapshot", str(snapshot))
-        assert "1 of these nodes can fail" in await cluster.command(second, "storage", "status")
-        status = json.loads(await cluster.command(second, "storage", "status", "--json"))
-        assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
-        await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * WAIT_TIMEOUT_SECONDS)
-        later = await until_written(first)
-        output = await cluster.command(second, "storage", "restore", str(snapshot))
-        await eventually(lambda: lacks(third, later))  # the nodes bring their copies in line with it
-        assert token in await tokens_shown_by(third)
-        await cluster.command(second, "storage", "restore", output.split()[-1])  # what was there before
-        await eventually(lambda: compares(first))
-        await eventually(lambda: shows(third, later))
-        for node in cluster.nodes:
-            cluster.power_off(node)
-            cluster.lose_data(node)
-        await cluster.command(second, "storage", "restore", str(snapshot))
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_whole()
-        await until_written(first)
-        assert token in await tokens_shown_by(first)
-        await eventually(lambda: is_noted(first, "storage.restore"))
-        await cluster.command(first, "storage", "snapshot", str(snapshot))
-        await eventually(lambda: is_noted(first, "storage.snapshot"))
+        with case("a snapshot brings a new cluster to the same state"):
+            await restore_snapshot_into_same_and_new_cluster(cluster, tmp_path)
+        with case("the readiness advice after a foreign snapshot preserves the data"):
+            await follow_advice_after_foreign_snapshot(cluster, tmp_path)
 
 
-async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: Path) -> None:
-    async with open_embedded_cluster(tmp_path) as cluster:
-        first, snapshot, tokens = cluster.nodes[0], str(tmp_path / "snapshot"), list[str]()
-        for words in (("snapshot", snapshot), ("restore", snapshot)):
-            for node in cluster.nodes:
-                node.program.start()
-            await cluster.until_whole()
-            tokens.append(await until_written(first))
-            await cluster.command(first, "storage", *words)
-            if words[0] == "snapshot":
-                await lose_all_data_and_allow_an_empty_start(cluster)
-        await eventually(lambda: advises(first, "Switching the whole cluster to this node's storage"))
-        async with first.anonymous(**AS_ADMINISTRATOR) as client:
-            (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
-        await eventually(lambda: shows(first, tokens[0]))
-        for node in reversed(cluster.nodes):
-            await node.program.stop()
-            node.program.start()
-            await cluster.until_whole()
-        for node in cluster.nodes:
-            await node.program.stop()
-        for node in cluster.nodes:
-            with pytest.raises(CommandFailed, match="may have the only copy"):
-                await cluster.command(node, "storage", "reset")
+async def restore_snapshot_into_same_and_new_cluster(cluster: Embedded, tmp_path: Path) -> None:
+    first, second, third = cluster.nodes
+    for node in cluster.nodes:
+        cluster.configure(node, snapshot_path=str(tmp_path / "regular"))
+    first.program.start()
+    second.program.start()
+    await cluster.until_said("waiting for 127.0.0.3")
+    assert "127.0.0.3 can join" in await cluster.command(first, "storage", "create")
+    await cluster.until_whole(1)
+    third.program.start()
+    await cluster.until_whole()
+    token = await until_written(first)
+    await eventually(lambda: is_noted(first, "storage.create"))
+    snapshot = tmp_path / "snapshot"
+    for node in cluster.nodes:
+        assert "written and verified" in await cluster.command(node, "storage", "snapshot", str(snapshot))
+    assert "1 of these nodes can fail" in await cluster.command(second, "storage", "status")
+    status = json.loads(await cluster.command(second, "storage", "status", "--json"))
+    assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
+    await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * WAIT_TIMEOUT_SECONDS)
+    later = await until_written(first)
+    output = await cluster.command(second, "storage", "restore", str(snapshot))
+    await eventually(lambda: lacks(third, later))  # the nodes bring their copies in line with it
+    assert token in await tokens_shown_by(third)
+    await cluster.command(second, "storage", "restore", output.split()[-1])  # what was there before
+    await eventually(lambda: compares(first))
+    await eventually(lambda: shows(third, later))
+    for node in cluster.nodes:
+        cluster.power_off(node)
+        cluster.lose_data(node)
+    await cluster.command(second, "storage", "restore", str(snapshot))
+    for node in cluster.nodes:
+        node.program.start()
+    await cluster.until_whole()
+    await until_written(first)
+    assert token in await tokens_shown_by(first)
+    await eventually(lambda: is_noted(first, "storage.restore"))
+    await cluster.command(first, "storage", "snapshot", str(snapshot))
+    await eventually(lambda: is_noted(first, "storage.snapshot"))
+
+
+async def follow_advice_after_foreign_snapshot(cluster: Embedded, tmp_path: Path) -> None:
+    first, snapshot = cluster.nodes[0], str(tmp_path / "foreign-snapshot")
+    token = await until_written(first)
+    await cluster.command(first, "storage", "snapshot", snapshot)
+    await lose_all_data_and_allow_an_empty_start(cluster)
+    for node in cluster.nodes:
+        node.program.start()
+    await cluster.until_whole()
+    await until_written(first)
+    await cluster.command(first, "storage", "restore", snapshot)
+    await eventually(lambda: advises(first, "Switching the whole cluster to this node's storage"))
+    async with first.anonymous(**AS_ADMINISTRATOR) as client:
+        (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
+    await eventually(lambda: shows(first, token))
+    for node in reversed(cluster.nodes):
+        await node.program.stop()
+        node.program.start()
+        await cluster.until_whole()
+    for node in cluster.nodes:
+        await node.program.stop()
+    for node in cluster.nodes:
+        with pytest.raises(CommandFailed, match="may have the only copy"):
+            await cluster.command(node, "storage", "reset")
 
 
 async def lose_all_data_and_allow_an_empty_start(cluster: Embedded) -> None:
@@ -169,76 +175,79 @@ async def test_cluster_scales_from_one_to_three_nodes_and_back_under_writes(tmp_
         assert traffic.longest_gap < GAP
 
 
-async def test_permanently_lost_majority_is_recovered_by_one_start_with_flag(tmp_path: Path) -> None:
+async def test_secret_is_changed_and_storage_is_recovered_from_one_node(tmp_path: Path) -> None:
+    old_secret, new_secret = str(tmp_path / "other"), str(tmp_path / "secret")
     async with open_embedded_cluster(tmp_path) as cluster:
-        first, *others = cluster.nodes
         for node in cluster.nodes:
+            cluster.configure(node, secret_file=old_secret)
             node.program.start()
-        await cluster.until_whole()
-        token = await until_written(first)
-        for node in cluster.nodes:
-            cluster.power_off(node)
-        usual = first.program.argv
-        first.program.argv = (*usual, "--ring.force-new-cluster")
-        first.program.start()
-        await until_written(first)
-        cluster.power_off(first)
-        first.program.argv = usual
-        for node in cluster.nodes:  # two of them with the data of the old majority
-            node.program.start()
-        await cluster.until_whole()
-        await until_written(first)
-        assert token in await tokens_shown_by(first)
-        assert all("joining again" in node.program.log() for node in others)
+        await cluster.until_whole(secret="other")
+        with case("the secret is changed under writes"):
+            await change_secret_under_writes(cluster, old=old_secret, new=new_secret)
+        with case("a permanently lost majority is recovered by one start with a flag"):
+            await recover_from_lost_majority(cluster)
+        with case("backup and restore work with one node while all servers are down"):
+            await back_up_and_restore_while_servers_are_down(cluster, tmp_path)
 
 
-async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(tmp_path: Path) -> None:
+async def change_secret_under_writes(cluster: Embedded, *, old: str, new: str) -> None:
+    await until_written(cluster.nodes[0])
+    traffic = Traffic(cluster.nodes)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(traffic.run)
+        for previous in (old, None):
+            for node in cluster.nodes:
+                await node.program.stop()
+                cluster.configure(node, secret_file=new, previous_secret_file=previous)
+                node.program.start()
+                await cluster.until_whole()
+            if previous:
+                await cluster.until_said("all nodes use the new storage secret")
+        nursery.cancel_scope.cancel()
+    assert traffic.made <= await tokens_shown_by(cluster.nodes[0])
+    assert traffic.longest_gap < GAP
+
+
+async def recover_from_lost_majority(cluster: Embedded) -> None:
+    first, *others = cluster.nodes
+    token = await until_written(first)
+    for node in cluster.nodes:
+        cluster.power_off(node)
+    assert not any("joining again" in node.program.log() for node in others)
+    usual = first.program.argv
+    first.program.argv = (*usual, "--ring.force-new-cluster")
+    first.program.start()
+    await until_written(first)
+    cluster.power_off(first)
+    first.program.argv = usual
+    for node in cluster.nodes:  # two of them with the data of the old majority
+        node.program.start()
+    await cluster.until_whole()
+    await until_written(first)
+    assert token in await tokens_shown_by(first)
+    assert all("joining again" in node.program.log() for node in others)
+
+
+async def back_up_and_restore_while_servers_are_down(cluster: Embedded, tmp_path: Path) -> None:
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
     backup = ("backup", str(tmp_path / "backup"), f"--backup.recipient={key.to_public()}")
     restore = ("restore", str(tmp_path / "backup"), "--backup.replace", f"--backup.identity-file={tmp_path}/key")
-    async with open_embedded_cluster(tmp_path) as cluster:
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_whole()
-        token = await until_written(cluster.nodes[0])
-        for node in cluster.nodes:
-            await node.program.stop()
-        last = cluster.nodes[-1]
-        with pytest.raises(CommandFailed, match=r"can't be written .*without.* with --ring\.force-new-cluster"):
-            await cluster.command(last, *backup)
-        for words in (backup, restore):
-            await cluster.command(last, *words, "--ring.force-new-cluster")
-        last.program.start()
-        await until_written(last)
-        for node in cluster.nodes[:-1]:
-            node.program.start()
-        await cluster.until_whole()
-        await cluster.nodes[0].answering()
-        assert token in await tokens_shown_by(cluster.nodes[0])
-
-
-async def test_the_secret_is_changed_under_writes(tmp_path: Path) -> None:
-    async with open_embedded_cluster(tmp_path) as cluster:
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_whole()
-        await until_written(cluster.nodes[0])
-        traffic = Traffic(cluster.nodes)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(traffic.run)
-            new, old = str(tmp_path / "other"), str(tmp_path / "secret")
-            for previous in (old, None):
-                for node in cluster.nodes:
-                    await node.program.stop()
-                    cluster.configure(node, secret_file=new, previous_secret_file=previous)
-                    node.program.start()
-                    await cluster.until_whole(secret="other")
-                if previous:
-                    await cluster.until_said("all nodes use the new storage secret")
-            nursery.cancel_scope.cancel()
-        assert traffic.made <= await tokens_shown_by(cluster.nodes[0])
-        assert traffic.longest_gap < GAP
+    token = await until_written(cluster.nodes[0])
+    for node in cluster.nodes:
+        await node.program.stop()
+    last = cluster.nodes[-1]
+    with pytest.raises(CommandFailed, match=r"can't be written .*without.* with --ring\.force-new-cluster"):
+        await cluster.command(last, *backup)
+    for words in (backup, restore):
+        await cluster.command(last, *words, "--ring.force-new-cluster")
+    last.program.start()
+    await until_written(last)
+    for node in cluster.nodes[:-1]:
+        node.program.start()
+    await cluster.until_whole()
+    await cluster.nodes[0].answering()
+    assert token in await tokens_shown_by(cluster.nodes[0])
 
 
 async def test_a_snapshot_with_another_secret_is_refused(tmp_path: Path) -> None:

@@ -11,33 +11,40 @@ import pytest
 import trio
 
 from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, until_written
-from tests.integration.site import eventually
+from tests.integration.site import case, eventually
 from tests.support.embedded_cluster import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster
 from tests.support.node import Node
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
-from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, openbao
+from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao, openbao
 
 
-async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:
+async def test_storage_survives_faults_of_nodes_and_clocks(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
         for node in cluster.nodes:
             node.program.start()
         await cluster.until_whole()
-        await until_written(cluster.nodes[0])
-        for fault in (kill_openbao, freeze_openbao, lose_everything):
-            node, traffic = await cluster.wait_for_active_node(), Traffic(cluster.nodes)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(traffic.run)
-                await trio.sleep(2)
-                await fault(cluster, node)
-                await cluster.until_whole()
-                await trio.sleep(2)
-                nursery.cancel_scope.cancel()
-            assert traffic.made
-            assert traffic.longest_gap < GAP, fault.__name__
-            for member in cluster.nodes:
-                await until_written(member)
-                assert traffic.made <= await tokens_shown_by(member)
+        with case("writes continue when the active node fails"):
+            await fail_active_node_under_writes(cluster)
+        with case("a clock that is set back keeps no node out"):
+            await set_clocks_back_and_restart_storage(cluster)
+
+
+async def fail_active_node_under_writes(cluster: Embedded) -> None:
+    await until_written(cluster.nodes[0])
+    for fault in (kill_openbao, freeze_openbao, lose_everything):
+        node, traffic = await cluster.wait_for_active_node(), Traffic(cluster.nodes)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(traffic.run)
+            await trio.sleep(2)
+            await fault(cluster, node)
+            await cluster.until_whole()
+            await trio.sleep(2)
+            nursery.cancel_scope.cancel()
+        assert traffic.made
+        assert traffic.longest_gap < GAP, fault.__name__
+        for member in cluster.nodes:
+            await until_written(member)
+            assert traffic.made <= await tokens_shown_by(member)
 
 
 async def kill_openbao(cluster: Embedded, node: Node) -> None:
@@ -59,22 +66,18 @@ async def lose_everything(cluster: Embedded, node: Node) -> None:
     node.program.start()
 
 
-async def test_a_clock_that_is_set_back_keeps_no_node_out(tmp_path: Path) -> None:
-    async with open_embedded_cluster(tmp_path) as cluster:
-        for node in cluster.nodes:
-            node.program.start()
+async def set_clocks_back_and_restart_storage(cluster: Embedded) -> None:
+    for node in cluster.nodes:
+        cluster.set_clock(node, -864_000)  # what OpenBao has signed so far is valid in ten days
+    for node in cluster.nodes:
+        await kill_openbao(cluster, node)
+        with trio.fail_after(60):
+            while await cluster.servers(node) == {}:
+                with suppress(ProcessLookupError, FileNotFoundError):  # the next turn finds the new process
+                    cluster.set_clock(node, -864_000)
+                await trio.sleep(0.05)
         await cluster.until_whole()
-        for node in cluster.nodes:
-            cluster.set_clock(node, -864_000)  # what OpenBao has signed so far is valid in ten days
-        for node in cluster.nodes:
-            await kill_openbao(cluster, node)
-            with trio.fail_after(60):
-                while await cluster.servers(node) == {}:
-                    with suppress(ProcessLookupError, FileNotFoundError):  # the next turn finds the new process
-                        cluster.set_clock(node, -864_000)
-                    await trio.sleep(0.05)
-            await cluster.until_whole()
-        await until_written(cluster.nodes[0])
+    await until_written(cluster.nodes[0])
 
 
 async def test_closed_port_is_reported_and_no_second_storage_is_created(tmp_path: Path) -> None:
@@ -90,31 +93,6 @@ async def test_closed_port_is_reported_and_no_second_storage_is_created(tmp_path
         with pytest.raises(CommandFailed, match="open TCP ports"):
             await cluster.command(new, "storage", "create")
         assert not (cluster.path(new) / "data" / "complete").exists()
-
-
-async def test_one_node_recovers_data_after_all_addresses_changed(tmp_path: Path) -> None:
-    async with open_embedded_cluster(tmp_path) as cluster:
-        first, port = cluster.nodes[0], free_port()
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_whole()
-        token = await until_written(first)
-        for node in cluster.nodes:
-            await node.program.stop()
-            cluster.configure(node, port=port)
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_said("If most nodes have new IP addresses: stop all nodes, start one of them once with")
-        for node in cluster.nodes:
-            await node.program.stop()
-        usual = first.program.argv
-        first.program.argv = (*usual, "--ring.force-new-cluster")
-        for node in cluster.nodes:
-            node.program.start()
-            await until_written(first)
-        await cluster.until_whole()
-        await first.answering()
-        assert token in await tokens_shown_by(first)
 
 
 async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
@@ -149,39 +127,67 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         await cluster.until_said("127.0.0.3 has a different storage secret than 127.0.0.1 and 127.0.0.2")
 
 
-async def test_data_migrates_to_vault_and_back(tmp_path: Path) -> None:
+async def test_data_moves_to_other_storage_and_other_addresses(tmp_path: Path) -> None:
+    async with open_embedded_cluster(tmp_path) as cluster, openbao(tmp_path) as bao:
+        for node in cluster.nodes:
+            node.program.start()
+        with case("the data migrates to Vault and back"):
+            await migrate_to_vault_and_back(cluster, bao, tmp_path)
+        with case("one node recovers the data after all addresses have changed"):
+            await recover_after_all_addresses_changed(cluster)
+
+
+async def migrate_to_vault_and_back(cluster: Embedded, bao: OpenBao, tmp_path: Path) -> None:
     key = tmp_path / "key.txt"
     made = await trio.run_process(["age-keygen", "-o", key], capture_stderr=True)
     recipient = made.stderr.split()[-1].decode()
-    async with open_embedded_cluster(tmp_path) as cluster, openbao(tmp_path) as bao:
-        node, *others = cluster.nodes
-        for member in cluster.nodes:
-            member.program.start()
-        token = await until_written(node, within=90)
-        await cluster.command(node, "backup", str(tmp_path / "there"), f"--backup.recipient={recipient}")
-        for member in cluster.nodes:
-            await member.program.stop()
-        vault = {
-            "url": bao.url,
-            "role_id": bao.role_id,
-            "secret_id": bao.secret_id,
-            "secret_engine": ENGINE,
-            "certificate_prefix": CERTIFICATES,
-            "token_prefix": TOKENS,
-        }
-        embedded = cluster.replace_storage(node, {"vault": vault})
-        await cluster.command(node, "restore", str(tmp_path / "there"), f"--backup.identity-file={key}")
-        await node.start()
-        assert token in await tokens_shown_by(node)
-        later = await until_written(node)
-        await cluster.command(node, "backup", str(tmp_path / "back"), f"--backup.recipient={recipient}")
+    node, *others = cluster.nodes
+    token = await until_written(node, within=90)
+    await cluster.command(node, "backup", str(tmp_path / "there"), f"--backup.recipient={recipient}")
+    for member in cluster.nodes:
+        await member.program.stop()
+    vault = {
+        "url": bao.url,
+        "role_id": bao.role_id,
+        "secret_id": bao.secret_id,
+        "secret_engine": ENGINE,
+        "certificate_prefix": CERTIFICATES,
+        "token_prefix": TOKENS,
+    }
+    embedded = cluster.replace_storage(node, {"vault": vault})
+    await cluster.command(node, "restore", str(tmp_path / "there"), f"--backup.identity-file={key}")
+    await node.start()
+    assert token in await tokens_shown_by(node)
+    later = await until_written(node)
+    await cluster.command(node, "backup", str(tmp_path / "back"), f"--backup.recipient={recipient}")
+    await node.program.stop()
+    cluster.replace_storage(node, embedded)
+    for member in cluster.nodes:
+        cluster.lose_data(member)
+    await cluster.command(node, "restore", str(tmp_path / "back"), f"--backup.identity-file={key}")
+    await node.start()
+    assert {token, later} <= await tokens_shown_by(node)
+    for member in others:
+        member.program.start()
+    await cluster.until_whole()
+
+
+async def recover_after_all_addresses_changed(cluster: Embedded) -> None:
+    first, port = cluster.nodes[0], free_port()
+    token = await until_written(first)
+    for node in cluster.nodes:
         await node.program.stop()
-        cluster.replace_storage(node, embedded)
-        for member in cluster.nodes:
-            cluster.lose_data(member)
-        await cluster.command(node, "restore", str(tmp_path / "back"), f"--backup.identity-file={key}")
-        await node.start()
-        assert {token, later} <= await tokens_shown_by(node)
-        for member in others:
-            member.program.start()
-        await cluster.until_whole()
+        cluster.configure(node, port=port)
+    for node in cluster.nodes:
+        node.program.start()
+    await cluster.until_said("If most nodes have new IP addresses: stop all nodes, start one of them once with")
+    for node in cluster.nodes:
+        await node.program.stop()
+    usual = first.program.argv
+    first.program.argv = (*usual, "--ring.force-new-cluster")
+    for node in cluster.nodes:
+        node.program.start()
+        await until_written(first)
+    await cluster.until_whole()
+    await first.answering()
+    assert token in await tokens_shown_by(first)

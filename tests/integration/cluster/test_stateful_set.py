@@ -12,15 +12,13 @@ import trio
 from acme_manager.common.storage.markers import FORMAT_KEY
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.embedded_storage.stateful_set import VOTERS_KEY
-from tests.integration.site import eventually
+from tests.integration.site import case, eventually
 from tests.support.fork_server import completed
 from tests.support.mounts import MOUNTS
 from tests.support.servers.kubernetes_api import SERVICE
 from tests.support.stateful_set import Pods, open_pods
 
 pytestmark = [MOUNTS, pytest.mark.starts_first]
-
-TRAFFIC_RATES = pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
 
 
 def has_handed_over_storage(pods: Pods) -> bool:
@@ -39,49 +37,56 @@ def iter_pods_to_restart(pods: Pods):
         yield ordinal
 
 
-@TRAFFIC_RATES
-async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, pause_seconds: float) -> None:
+@pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
+async def test_scaling_and_rolling_restart_lose_no_request(tmp_path: Path, pause_seconds: float) -> None:
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
-        async with run_in_background(partial(pods.send_traffic, pause_seconds)):
-            for ordinal in iter_pods_to_restart(pods):
-                await pods.terminate(ordinal)
-                pods.start(ordinal, update_dns=False)
-                await pods.nodes[ordinal].answering(ready=False)
-                await trio.sleep(5)
-                assert "is not reachable yet from" in await pods.get_rollout_status(ordinal)
-                address = pods.nodes[ordinal].url.removeprefix("http://")
-                health_check = ("-health", "-health.rollout", f"-server.listen-address={address}")
-                assert (await pods.run_job(*health_check)).returncode == 1
-                pods.update_dns()
-                await pods.wait_until_ready(ordinal)
-                assert (await pods.run_job(*health_check)).returncode == 0
-                assert "will be restarted" not in pods.nodes[ordinal].program.log()
-        assert pods.failed_requests == []
-        assert len(pods.confirmed_writes) > 20
-        assert has_handed_over_storage(pods)
-
-        pods.api.is_down = True  # pods with data need no API server
-        await pods.terminate(0, 1, 2)
-        pods.start(0, 1, 2)
-        await pods.wait_until_ready(0, 1, 2)
-        await pods.storage.until_whole(3)
+        with case("scaling with old and deleted volumes"):
+            await scale_with_old_and_deleted_volumes(pods, pause_seconds)
+        # The writes and the logs of removed pods must not count for the next case.
+        pods.confirmed_writes.clear()
+        pods.storage.nodes = list(pods.nodes.values())
+        with case("rolling restart with stale DNS"):
+            await restart_with_stale_dns(pods, pause_seconds)
 
 
-@TRAFFIC_RATES
-async def test_scaling_with_old_and_deleted_volumes_loses_no_request(tmp_path: Path, pause_seconds: float) -> None:
-    async with open_pods(tmp_path) as pods:
-        await pods.scale(3)
-        cluster_id = await pods.storage.identity(pods.nodes[0])
-        async with run_in_background(partial(pods.send_traffic, pause_seconds)):
-            await scale_and_verify(pods, 5)
-            await scale_and_verify(pods, 3)
-            pods.delete_volume(4)
-            await scale_and_verify(pods, 5)
-            await scale_and_verify(pods, 1)
-            await scale_and_verify(pods, 3)
-        assert pods.failed_requests == []
-        assert {await pods.storage.identity(node) for node in pods.nodes.values()} == {cluster_id}
+async def scale_with_old_and_deleted_volumes(pods: Pods, pause_seconds: float) -> None:
+    cluster_id = await pods.storage.identity(pods.nodes[0])
+    async with run_in_background(partial(pods.send_traffic, pause_seconds)):
+        await scale_and_verify(pods, 5)
+        await scale_and_verify(pods, 3)
+        pods.delete_volume(4)
+        await scale_and_verify(pods, 5)
+        await scale_and_verify(pods, 1)
+        await scale_and_verify(pods, 3)
+    assert pods.failed_requests == []
+    assert {await pods.storage.identity(node) for node in pods.nodes.values()} == {cluster_id}
+
+
+async def restart_with_stale_dns(pods: Pods, pause_seconds: float) -> None:
+    async with run_in_background(partial(pods.send_traffic, pause_seconds)):
+        for ordinal in iter_pods_to_restart(pods):
+            await pods.terminate(ordinal)
+            pods.start(ordinal, update_dns=False)
+            await pods.nodes[ordinal].answering(ready=False)
+            await trio.sleep(5)
+            assert "is not reachable yet from" in await pods.get_rollout_status(ordinal)
+            address = pods.nodes[ordinal].url.removeprefix("http://")
+            health_check = ("-health", "-health.rollout", f"-server.listen-address={address}")
+            assert (await pods.run_job(*health_check)).returncode == 1
+            pods.update_dns()
+            await pods.wait_until_ready(ordinal)
+            assert (await pods.run_job(*health_check)).returncode == 0
+            assert "will be restarted" not in pods.nodes[ordinal].program.log()
+    assert pods.failed_requests == []
+    assert len(pods.confirmed_writes) > 20
+    assert has_handed_over_storage(pods)
+
+    pods.api.is_down = True  # pods with data need no API server
+    await pods.terminate(0, 1, 2)
+    pods.start(0, 1, 2)
+    await pods.wait_until_ready(0, 1, 2)
+    await pods.storage.until_whole(3)
 
 
 async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) -> None:
