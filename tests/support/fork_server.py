@@ -2,9 +2,8 @@
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
 environment. All of them have the same hash seed, and exit without freeing their objects. Agents search neither the
-machine's /etc nor other networks, and a server's embedded OpenBao gets the Go settings of the other test servers and
-the priority of a node. A scheduled snapshot that is due starts within seconds. `python -m tests.support.fork_server` is
-the process that forks.
+machine's /etc nor other networks, and a server's embedded OpenBao gets the Go settings of the other test servers. A
+scheduled snapshot that is due starts within seconds. `python -m tests.support.fork_server` is the process that forks.
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ import trio
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.sandbox.run import become_subreaper
 from tests.support.network_location import call_libc
-from tests.support.priority import get_node_niceness, set_session_niceness
 from tests.support.program import GO_VARIABLES, Process, Program, find_program
 
 _ROOT = Path(__file__).parents[2]
@@ -122,13 +120,7 @@ class Zygote:
         dies.
         """
         control = self._control or self._start()
-        request = {
-            "program": program,
-            "arguments": arguments,
-            "folder": str(folder),
-            "env": {**_roots(), **env},
-            "openbao_niceness": get_node_niceness(),
-        }
+        request = {"program": program, "arguments": arguments, "folder": str(folder), "env": {**_roots(), **env}}
         with _open_input(stdin) as input_file:
             streams = [input_file.fileno(), log, log if errors is None else errors]
             socket.send_fds(control, [json.dumps(request).encode()], streams + ([] if network is None else [network]))
@@ -282,6 +274,7 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     snapshots._SCHEDULE_CHECK_INTERVAL_SECONDS = 5
     if template_cache:
         templates._environment.bytecode_cache = FileSystemBytecodeCache(template_cache)
+    _tune_embedded_openbao()
     load_public_suffixes()
     with suppress(ConfigInvalid):
         load_config(_ROOT / "config/examples/example.yml", {})  # makes the functions that read each section
@@ -312,7 +305,6 @@ def main(control: socket.socket, template_cache: str) -> int:
                 SystemClock.certainly_passed_time = SystemClock.now
             if launch["env"].pop(QUICK_PRESENCE, ""):
                 _shorten_presence_delays()
-            _tune_embedded_openbao(launch["openbao_niceness"])
             _settle(test_run, *files, folder=launch["folder"], env=launch["env"])
             control.send(str(os.getpid()).encode())
             control.close()
@@ -361,21 +353,14 @@ def _replace_hosts_file(path: str) -> None:
         subprocess.run([find_program("mount"), *arguments], check=True, timeout=_TIMEOUT_SECONDS)
 
 
-def _tune_embedded_openbao(niceness: int) -> None:
-    """Give embedded OpenBao GO_VARIABLES and a priority. Neither variables nor a session's priority are inherited.
-
-    While OpenBao waits for the CPU, the nodes spend CPU time on polls and retries.
-    """
+def _tune_embedded_openbao() -> None:
+    """Add GO_VARIABLES to the environment of embedded OpenBao, which inherits no variable from the server."""
     open_process = trio.lowlevel.open_process
 
     async def open_tuned_process(command: Sequence[str], **options: Any) -> trio.Process:
-        if not any(str(word).endswith("parent_watchdog.py") for word in command):
-            return await open_process(command, **options)
-        options["env"] = {**options["env"], **GO_VARIABLES}
-        process = await open_process(command, **options)
-        if niceness:
-            set_session_niceness(process.pid, niceness)
-        return process
+        if any(str(word).endswith("parent_watchdog.py") for word in command):
+            options["env"] = {**options["env"], **GO_VARIABLES}
+        return await open_process(command, **options)
 
     trio.lowlevel.open_process = open_tuned_process  # type: ignore[assignment]
 

@@ -21,6 +21,7 @@ from tests.support.embedded_cluster import Embedded
 from tests.support.fork_server import HOSTS_FILE, completed
 from tests.support.network_location import Place
 from tests.support.node import AS_ADMINISTRATOR, Node, new_node
+from tests.support.priority import get_node_niceness, set_session_niceness
 from tests.support.program import EVERYWHERE, PATH, free_ports
 from tests.support.servers.kubernetes_api import SERVICE, STATEFUL_SET, KubernetesApi, kubernetes_api
 
@@ -131,6 +132,9 @@ class Pods:
             while (status := await self.get_rollout_status(ordinal)) != "ok":
                 assert trio.current_time() < deadline, f"{status}\n{self.nodes[ordinal].program.log()[-4000:]}"
                 await trio.sleep(_POLL_SECONDS)
+            # OpenBao runs in a session of its own, which does not inherit the priority of the node's session.
+            for pid in self.storage.openbao(self.nodes[ordinal]):
+                set_session_niceness(pid, get_node_niceness())
             self.endpoints.add(ordinal)
 
     async def terminate(self, *ordinals: int) -> None:
