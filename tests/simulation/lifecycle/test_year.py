@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 from unittest import mock
 
@@ -70,15 +70,7 @@ def test_months_pass_without_an_expired_certificate_or_many_refusals(plan: Plan,
     )
 
 
-class _WithGoodCas(year._Year):
-    def _spoil(self, start: datetime) -> None:
-        """The CAs are well."""
-
-    async def _incident(self, after: timedelta, notice: timedelta, share: float) -> None:
-        """They revoke nothing."""
-
-
-class _WithAWeekOff(_WithGoodCas):
+class _WithAWeekOff(year._Year):
     """All nodes are stopped for eight days, and one that knows nothing starts."""
 
     async def _lead(self) -> None:
@@ -94,7 +86,7 @@ class _WithAWeekOff(_WithGoodCas):
 
 
 def test_overdue_certificates_are_renewed_immediately_after_week_of_downtime() -> None:
-    plan = attrs.evolve(A_MONTH, certificates=25, length=20 * DAY, share_of_short_lived=0.4)
+    plan = attrs.evolve(A_MONTH, certificates=25, length=20 * DAY, share_of_short_lived=0.4, has_ca_faults=False)
     with mock.patch.object(year, "_Year", _WithAWeekOff):
         outcome = simulate(plan)
     assert outcome.refusals == []
@@ -108,12 +100,8 @@ def test_overdue_certificates_are_renewed_immediately_after_week_of_downtime() -
 def test_one_day_certificates_are_renewed_for_a_week_across_leader_changes() -> None:
     """A CA in one's own storage issues such."""
     plan = attrs.evolve(A_MONTH, certificates=20, length=7 * DAY, share_of_short_lived=1, share_of_ari=0, crowd=5)
-    with (
-        mock.patch.dict(LIFETIMES, {"hours160": DAY}),
-        mock.patch.object(year, "_Year", _WithGoodCas),
-        mock.patch.object(year, "_WEEK", DAY),
-    ):
-        outcome = simulate(plan)
+    with mock.patch.dict(LIFETIMES, {"hours160": DAY}), mock.patch.object(year, "_WEEK", DAY):
+        outcome = simulate(attrs.evolve(plan, has_ca_faults=False))
     # Certificates that were never issued arrive only later.
     assert [violation for violation in find_violations(outcome) if "never issued" not in violation] == []
     assert outcome.handovers >= 5
@@ -164,13 +152,26 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
 }
 
 # Smaller fleets in which a broken rule already shows. With --long, these rules also run on the fleets above.
+# Most of these fleets have healthy CAs, because the retries during outages take most of a short simulation's time.
 _SMALLER_FLEETS = {
     "limits are not obeyed": {
         "certificates": 60,
         "crowd": 60,
-        "length": 10 * DAY,
+        "length": 2 * DAY,
         "share_of_ari": 0,
         "share_of_short_lived": 0,
+        "has_ca_faults": False,
+    },
+    "the windows of a CA do not count": _SHORT_LIVED | {"certificates": 3, "length": 10 * DAY, "has_ca_faults": False},
+    "all draw the same instant": _SHORT_LIVED
+    | {"certificates": 15, "crowd": 15, "length": 18 * DAY, "has_ca_faults": False},
+    "people are told to sleep whatever fails": {
+        "certificates": 51,
+        "length": 16 * DAY,
+        "share_of_ari": 0,
+        "share_of_short_lived": 0.1,
+        "has_ca_faults": False,
+        "seed": 339,  # the certificate with a permanent validation failure is short-lived, and fails early
     },
     "a new leader does not read the journal": _SHORT_LIVED
     | {"certificates": 10, "share_of_ari": 0, "length": 18 * DAY, "seed": 5},  # a leader dies during an order

@@ -59,6 +59,7 @@ class Plan:
     share_of_ari: float = 0.2  # of the certificates are of the CA that answers RFC 9773
     share_of_short_lived: float = 0.04  # of the certificates live for less than a week
     crowd: int = 400  # of them are for names of one registered domain
+    has_ca_faults: bool = True  # outages, slow periods and mass revocations
 
 
 @attrs.define(kw_only=True)
@@ -150,15 +151,17 @@ class _Year:
             name: SimulatedCa(name, self._clock, self._book, self._rng, ari=name == ARI) for name in (ARI, PLAIN)
         }
         self._outcome = Outcome(plan=self._plan, book=self._book, cas=self._cas, end=start + self._plan.length)
-        self._spoil(start)
+        if self._plan.has_ca_faults:
+            self._spoil(start)
         with _listening(self._outcome):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._lead)
                 nursery.start_soon(self._promise)
                 for number, member in enumerate(self._fleet):
                     nursery.start_soon(self._customer, member, Random(f"{self._plan.seed} {number}"))
-                for at, notice, share in ((0.35, timedelta(), 0.3), (0.7, 5 * DAY, 0.6)):
-                    nursery.start_soon(self._incident, self._plan.length * at, notice, share)
+                if self._plan.has_ca_faults:
+                    for at, notice, share in ((0.35, timedelta(), 0.3), (0.7, 5 * DAY, 0.6)):
+                        nursery.start_soon(self._incident, self._plan.length * at, notice, share)
                 await trio.sleep(self._plan.length.total_seconds())
                 await self._calm_down()
                 await self._take_stock()
