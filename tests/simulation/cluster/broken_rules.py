@@ -106,15 +106,16 @@ _SIMULATION = "tests.simulation.cluster."
 
 # The first seed that is tried, for rules that a run seldom needs. Any other would do, and would take longer.
 FIRST_SEEDS = {
+    "a voter grants twice": 4,
     "a winner does not check its lease after writing the fence": 40,
-    "storage ignores check-and-set": 55,
+    "storage ignores check-and-set": 59,
     "a restarted voter grants at once": 14,
-    "a promise is shorter than an earlier release's leader trusts": 36,
+    "a promise is shorter than an earlier release's leader trusts": 78,
     "a restarted voter waits for renewals only": 264,
     "a renewal shortens the promise of a vote": 15,
     "a lease counts from the answer": 35,
-    "a lease has no margin for drift": 134,
-    "a leader needs no storage": 23,
+    "a lease has no margin for drift": 141,
+    "a leader needs no storage": 34,
     "a claim need not stand": 3,
     "an older record counts": 268,
 }
