@@ -35,16 +35,23 @@ from tests.unit.server.services.harness import ALICE, NOW, FixedClock, Harness, 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ANNA = AuditOrigin(actor="oidc anna")
 HOUR = 3600.0
+_STORAGE_READS = ("get", "list", "list_versions")
+_STORAGE_WRITES = ("put", "delete", "destroy_versions", "purge")
 
 
 class Death:
-    """Counts instants. From the fatal one on, nothing that this process does has an effect."""
+    """Counts instants. From the fatal one on, nothing that this process does has an effect.
 
-    def __init__(self, fatal: int = -1) -> None:
+    With `only_after_changes`, an instant counts only if it follows a request that can change storage or the CA.
+    """
+
+    def __init__(self, fatal: int = -1, *, only_after_changes: bool = False) -> None:
+        self._only_after_changes = only_after_changes
         self.at, self.fatal, self.dead = 0, fatal, trio.Event()
 
-    async def point(self) -> None:
-        self.at += 1
+    async def point(self, *, follows_change: bool = False) -> None:
+        if follows_change or not self._only_after_changes:
+            self.at += 1
         if self.at == self.fatal:
             self.dead.set()
         if self.dead.is_set():
@@ -63,13 +70,13 @@ def _mortal(name: str) -> Callable[..., Any]:
     async def call(self: Storage, *args: Any, **named: Any) -> Any:
         await self.death.point()
         result = await original(self, *args, **named)
-        await self.death.point()
+        await self.death.point(follows_change=name in _STORAGE_WRITES)
         return result
 
     return call
 
 
-for _name in ("get", "list", "list_versions", "put", "delete", "destroy_versions", "purge"):
+for _name in (*_STORAGE_READS, *_STORAGE_WRITES):
     setattr(Storage, _name, _mortal(_name))
 
 
@@ -79,7 +86,7 @@ class Ca(FakeCa):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         await self.death.point()
         answer = await super().handle_async_request(request)
-        await self.death.point()
+        await self.death.point(follows_change=True)
         return answer
 
 
@@ -140,7 +147,7 @@ async def check_audit_log(harness: Harness, scenario: Scenario, ca: Ca) -> None:
     assert {entry.actor for entry in entries} == {ANNA.actor}
 
 
-async def live(scenario: Scenario, fatal: int, *, others: bool) -> int:
+async def live(scenario: Scenario, fatal: int, *, others: bool, only_after_changes: bool) -> int:
     """Run a scenario on a leader that dies at an instant, and see what its successor makes of that.
 
     Returns how many instants there were.
@@ -154,7 +161,7 @@ async def live(scenario: Scenario, fatal: int, *, others: bool) -> int:
             with acting_for(ANNA):
                 await harness.certificates.request(ALICE, certificate_params())
         ca.quirks = scenario.quirks
-        ca.death = storage.death = death = Death(fatal)
+        ca.death = storage.death = death = Death(fatal, only_after_changes=only_after_changes)
         async with trio.open_nursery() as nursery:
 
             async def ask() -> None:
@@ -204,11 +211,17 @@ async def live(scenario: Scenario, fatal: int, *, others: bool) -> int:
 def test_started_work_is_finished_whenever_the_leader_dies(
     scenario_name: str, others: bool, pytestconfig: pytest.Config
 ) -> None:
+    scenario = SCENARIOS[scenario_name]
+    is_long_run = pytestconfig.getoption("--long")
+    # Without other nodes, only storage and the CA outlive the leader. All deaths between two changes are then alike.
+    only_after_changes = not others and not is_long_run
+
     def run(fatal: int) -> int:
-        return trio.run(lambda: live(SCENARIOS[scenario_name], fatal, others=others), clock=virtual_clock())
+        simulation = partial(live, scenario, fatal, others=others, only_after_changes=only_after_changes)
+        return trio.run(simulation, clock=virtual_clock())
 
     instants = run(-1)
-    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / SCENARIOS[scenario_name].max_default_deaths)
+    step = 1 if is_long_run else math.ceil(instants / scenario.max_default_deaths)
     for fatal in range(1, instants + 1, step):
         try:
             run(fatal)
