@@ -21,11 +21,24 @@ from acme_manager.common.storage.keys import (
     validate_storage_path,
 )
 
+_IMMUTABLE_TYPES = (str, int, float, type(None))
+
 
 @attrs.define
 class _Version:
     info: SecretVersionInfo
     value: Mapping[str, Any] | None
+
+
+def _copy_value(value: Any) -> Any:
+    """Return a deep copy. For JSON values, this function is several times faster than `copy.deepcopy`."""
+    if isinstance(value, _IMMUTABLE_TYPES):
+        return value
+    if type(value) is dict:
+        return {key: _copy_value(item) for key, item in value.items()}
+    if type(value) is list:
+        return [_copy_value(item) for item in value]
+    return copy.deepcopy(value)
 
 
 class MemoryStorage:
@@ -50,7 +63,7 @@ class MemoryStorage:
         if not max(1, len(history) - self._retained_versions + 1) <= number <= len(history):
             return VersionedValue(None, 0)
         entry = history[number - 1]
-        return VersionedValue(None if entry.info.deleted else copy.deepcopy(entry.value), number)
+        return VersionedValue(None if entry.info.deleted else _copy_value(entry.value), number)
 
     async def get_consistent(self, key: str, *, max_age: float = 0.0) -> VersionedValue:
         self.behind.clear()
@@ -62,14 +75,14 @@ class MemoryStorage:
             self.behind.clear()
             raise StaleVersion(key, expected)
         info = SecretVersionInfo(expected + 1, self._clock.now(), deleted=False, destroyed=False)
-        self._histories.setdefault(key, []).append(_Version(info, copy.deepcopy(dict(value))))
+        self._histories.setdefault(key, []).append(_Version(info, _copy_value(dict(value))))
         return info.version
 
     def seed(self, key: str, value: Mapping[str, Any]) -> None:
         """Add a version without waiting or failing, to set up a test."""
         history = self._histories.setdefault(key, [])
         info = SecretVersionInfo(len(history) + 1, self._clock.now(), deleted=False, destroyed=False)
-        history.append(_Version(info, copy.deepcopy(dict(value))))
+        history.append(_Version(info, _copy_value(dict(value))))
 
     def list_keys_of_no_kind(self, prefix: str) -> Sequence[str]:
         """Return the keys of the internal records that no `RecordKind` covers."""
