@@ -9,8 +9,11 @@ from tests.simulation.revocation import main, simulate
 pytestmark = pytest.mark.starts_first
 
 
-def test_mass_revocation_replaces_fleet_within_rate_limits(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--certificates", "100"]) == 0
+@pytest.mark.parametrize("certificates", [20, pytest.param(100, marks=pytest.mark.long)])
+def test_mass_revocation_replaces_fleet_within_rate_limits(
+    certificates: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["--certificates", str(certificates)]) == 0
     report = capsys.readouterr().out
     assert "orders refused for rate limits       0" in report
     assert re.search(r"minutes until the last was replaced +[0-4]\.\d", report)

@@ -15,7 +15,7 @@ from tests.simulation.alerts.installation import ADMINISTRATOR, READERS, Install
 from tests.simulation.full_stack.cluster import Cluster, run_with_stopped_cluster
 
 _PAIR_SEED = 1
-_DEFAULT_PAIRS = 2
+_DEFAULT_PAIRS = 1
 _LONG_PAIRS = 6
 
 
