@@ -19,7 +19,7 @@ from tests.unit.server.web.marked_data import OwnerData, find_marker_words, open
 from tests.unit.server.web.routes import Role, address_of, get_routes
 from tests.unit.server.web.security_checks import check_headers, check_markup
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
 
 HARM = "<zqtag onclick=alert(1)>\"'><script>alert(2)</script>javascript:alert(3)\x1b[31m\u202e\u2066"
 EVE = OwnerData("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)

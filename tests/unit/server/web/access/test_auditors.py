@@ -17,7 +17,7 @@ from tests.unit.server.web.browser import Browser, administrator
 from tests.unit.server.web.marked_data import BOB, find_marker_words, open_planted
 from tests.unit.server.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
 
 KEY = {"X-API-Key": "looks"}
 FORMS = {

@@ -30,7 +30,7 @@ from tests.unit.server.web.routes import (
     post_routes,
 )
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
 
 PLANTED = """
     domain name san label value serial profile challenge lost issuer number failure explanation reason problem record

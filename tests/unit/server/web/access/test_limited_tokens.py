@@ -26,7 +26,7 @@ from tests.unit.server.web.marked_data import ALICE as OWN
 from tests.unit.server.web.marked_data import OwnerData, find_marker_words, open_planted
 from tests.unit.server.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
 
 OTHER = OwnerData("alice", "zq")  # certificates of the same owner, with other names
 API = (

@@ -36,6 +36,7 @@ CHECKS = {
 
 
 @pytest.mark.exhaustive
+@pytest.mark.usefixtures("reused_alert_count")
 async def test_every_form_field_rejects_private_keys() -> None:
     async with open_planted() as api:
         admin = await administrator(api)
