@@ -18,6 +18,29 @@ from tests.support.node import API_KEY
 NewPerson = Callable[..., BrowserUser]
 # Without motion, spinners take no CPU time while a test waits, and no color is fading when its contrast is measured.
 _CONTEXT_DEFAULTS = {"viewport": DESKTOP, "locale": "en-GB", "timezone_id": "UTC", "reduced_motion": "reduce"}
+# Chromium saves a quarter of its CPU time if a page reuses the frame and the process of the previous page.
+_DISABLED_FEATURES = (
+    "RenderDocument",
+    "BackForwardCache",
+    "ProactivelySwapBrowsingInstance",
+    "SpareRendererForSitePerProcess",
+    # Our flag replaces Playwright's, so the list repeats the features that Playwright disables on Linux.
+    "AimEnabled",
+    "AvoidCorsURLLoaderRestartOnRedirect",
+    "AvoidUnnecessaryBeforeUnloadCheckSync",
+    "DestroyProfileOnBrowserClose",
+    "HttpsFirstBalancedModeAutoEnable",
+    "HttpsUpgrades",
+    "LensOverlay",
+    "MediaRouter",
+    "NetworkTimeServiceQuerying",
+    "OptimizationHints",
+    "PaintHolding",
+    "PreconnectToSearch",
+    "SuppressFullscreenFromUnfocusedView",
+    "ThirdPartyStoragePartitioning",
+)
+_PROCESS_REUSE_FLAGS = ("--disable-site-isolation-trials", f"--disable-features={','.join(_DISABLED_FEATURES)}")
 
 
 @pytest.fixture(scope="package")
@@ -43,7 +66,7 @@ def furniture(behind: ServerThread[Stage]) -> SampleData:
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     """Chromium."""
     with sync_playwright() as playwright:
-        chromium = start_chromium(playwright, tmp_path_factory.mktemp("chromium"))
+        chromium = start_chromium(playwright, tmp_path_factory.mktemp("chromium"), *_PROCESS_REUSE_FLAGS)
         yield chromium
         chromium.close()
 

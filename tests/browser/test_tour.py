@@ -6,10 +6,15 @@ desktop and a phone, in light and dark mode.
 
 from urllib.parse import urlsplit
 
+import pytest
+
 from tests.browser.axe import violations
 from tests.browser.pages import list_page_paths, too_wide_for_phone
 from tests.browser.tour import visit_scenes
 from tests.browser.tour.harness import show_variants
+
+# The tour has its own servers. After another test, the cluster that those tests share would idle throughout the tour.
+pytestmark = pytest.mark.starts_first
 
 SAMPLE_INTERVAL = 8  # the checks take more CPU time than everything else in the tour
 
