@@ -36,23 +36,29 @@ RECORDS = {
 
 @attrs.frozen(kw_only=True)
 class Site:
-    """The running servers. The node reaches CA and storage through proxies that can inject faults."""
+    """The running servers. The node reaches the CA, and optionally storage, through a proxy that can inject faults."""
 
     bao: OpenBao
     ca: Pebble
     dns: DnsServer
     node: Node
     to_ca: FaultProxy
-    to_bao: FaultProxy
+    to_bao: FaultProxy | None
 
 
 @asynccontextmanager
 async def open_site(
-    folder: Path, *, nonce_reject: int = 0, issuer: dict[str, Any] | None = None, **options: Any
+    folder: Path,
+    *,
+    nonce_reject: int = 0,
+    issuer: dict[str, Any] | None = None,
+    storage_proxy: bool = False,
+    **options: Any,
 ) -> AsyncIterator[Site]:
     """Start a node with its servers. `issuer` has extra settings for the issuers; `options` are passed to `node`.
 
-    There are two issuers on the same Pebble: `pebble` by dns-01, `web` by http-01.
+    There are two issuers on the same Pebble: `pebble` by dns-01, `web` by http-01. Only a site with `storage_proxy`
+    has `to_bao`, because the proxy takes a fifth of a site's CPU time.
     """
     http_port = steady_port("site")
     async with AsyncExitStack() as stack:
@@ -61,7 +67,7 @@ async def open_site(
         bao = await enter(openbao(folder))
         ca = await enter(pebble(folder, dns=dns.at, http_port=http_port, nonce_reject=nonce_reject))
         to_ca = await enter(fault_proxy(ca.directory.removesuffix("/dir")))
-        to_bao = await enter(fault_proxy(bao.url))
+        to_bao = await enter(fault_proxy(bao.url)) if storage_proxy else None
         common = {
             "ca_dir_url": f"{to_ca.url}/dir",
             "ca_bundle": str(ca.ca_pem),
@@ -73,8 +79,8 @@ async def open_site(
             "pebble": {**common, "dns_challenge": "rfc2136"},
             "web": {**common, "http_challenge": "kvring"},
         }
+        through = attrs.evolve(bao, url=to_bao.url) if to_bao else bao
         # Pebble validates http-01 at the node's own listener.
-        through = attrs.evolve(bao, url=to_bao.url)
         running = await enter(node(folder, bao=through, issuers=issuers, dns=dns, port=http_port, **options))
         yield Site(bao=bao, ca=ca, dns=dns, node=running, to_ca=to_ca, to_bao=to_bao)
 

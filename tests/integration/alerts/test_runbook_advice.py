@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -27,8 +26,9 @@ from tests.integration.site import Site, case, eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster
 from tests.support.faults import Answer
-from tests.support.node import AS_ADMINISTRATOR, COMMAND
-from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.fork_server import completed
+from tests.support.node import AS_ADMINISTRATOR
+from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, POLICY, product
 
 ROLE = "auth/approle/role/acme-manager"
@@ -92,17 +92,16 @@ class Operator:
         match = re.search(r"`((?:vault|acme-manager-server) [^`]+)`", advice)
         assert match, advice
         program, *words = match[1].split()
+        if program == "acme-manager-server":
+            done = await completed(words, folder=self.site.node.folder, env=os.environ)
+            return done.returncode, (done.stdout + done.stderr).decode()
         bao = self.site.bao
-        if program == "vault":
-            argv = [product().binary, *words, *([bao.unseal_key] if words[-1] == "unseal" else [])]
-            folder = POLICY.parent
-        else:
-            argv, folder = [*COMMAND, *words], self.site.node.folder
+        argv = [product().binary, *words, *([bao.unseal_key] if words[-1] == "unseal" else [])]
         prefix = "VAULT" if Path(product().binary).name == "vault" else "BAO"
-        env = {f"{prefix}_ADDR": bao.url, f"{prefix}_TOKEN": bao.root_token, "PYTHONPATH": os.pathsep.join(sys.path)}
+        env = {f"{prefix}_ADDR": bao.url, f"{prefix}_TOKEN": bao.root_token}
         with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             done = await trio.run_process(
-                argv, cwd=folder, env=os.environ | env, check=False, capture_stdout=True, stderr=STDOUT
+                argv, cwd=POLICY.parent, env=os.environ | env, check=False, capture_stdout=True, stderr=STDOUT
             )
         return done.returncode, done.stdout.decode()
 
@@ -165,7 +164,9 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
                 assert (await operator.run(runbook.advice))[0] == 0
 
         with case("a setting that needs a restart"):
-            operator.edit(lambda config: config["storage"]["vault"].update(url=site.bao.url))
+            operator.edit(
+                lambda config: config["storage"]["vault"].update(url=site.bao.url.replace(LOOPBACK, "localhost"))
+            )
             async with operator.expect_alert("restart"):
                 await site.node.program.stop()
                 await site.node.start()

@@ -39,7 +39,7 @@ async def test_an_order_outlives_kill_9(
     kills = list(itertools.product(patterns, (False, True)))
     if not pytestconfig.getoption("--long"):
         kills = [kill for number, kill in enumerate(kills) if number % 4 in {0, 3}]  # before one, after the next
-    async with open_site(tmp_path) as site:
+    async with open_site(tmp_path, storage_proxy=where != "ca") as site:
         proxy = site.to_ca if where == "ca" else site.to_bao
         for number, (pattern, after) in enumerate(kills):
             with case(pattern, after):
