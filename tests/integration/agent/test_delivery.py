@@ -59,8 +59,11 @@ def end(pids: Path) -> None:
             os.kill(int(pid), signal.SIGKILL)
 
 
-async def test_leftover_proxy_process_is_detected_and_the_command_is_retried(host: Host, tmp_path: Path) -> None:
-    """Both processes listen on the port, so the first probe may reach either."""
+@pytest.mark.parametrize("runs", [3, pytest.param(20, marks=pytest.mark.long)])
+async def test_leftover_proxy_process_is_detected_and_the_command_is_retried(
+    host: Host, tmp_path: Path, runs: int
+) -> None:
+    """Both processes listen on the port, so a handshake may reach either. A run makes a series of handshakes."""
     port, pids, hook_log = free_port(), tmp_path / "pids", tmp_path / "told"
     (tmp_path / "haproxy.cfg").write_text(
         "defaults\n mode http\n timeout connect 9s\n timeout client 9s\n timeout server 9s\n"
@@ -75,10 +78,10 @@ async def test_leftover_proxy_process_is_detected_and_the_command_is_retried(hos
         host.configure(entry, verify=False, cmd_enabled=True, post_cmd_run=f"sh -c '{restart}'")
         assert (await host.run()).exit_code == OK
         host.server.renew_by_itself(NAME)
-        assert INCOMPLETE in [(await host.run()).exit_code for _ in range(20)]
+        assert INCOMPLETE in [(await host.run()).exit_code for _ in range(runs)]
         assert hook_log.read_text().count("x") == 2
         host.clock.at += timedelta(minutes=4)
-        codes = [(await host.run()).exit_code for _ in range(40)]
-        assert (hook_log.read_text().count("x"), codes[-20:]) == (3, [OK] * 20)
+        codes = [(await host.run()).exit_code for _ in range(2 * runs)]
+        assert (hook_log.read_text().count("x"), codes[-runs:]) == (3, [OK] * runs)
     finally:
         end(pids)
