@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Protocol, TypeVar
 
 import attrs
 
 from tests.support.network_location import THIS_MACHINE, here
-from tests.support.program import Program, on_free_ports
+from tests.support.preloaded_script import preloaded
+from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, new_folder, on_free_ports
 
 _MAX_IDLE_SERVERS = 12  # an idle Pebble takes no CPU time, but a new one takes a second for its RSA keys
 
@@ -30,6 +33,8 @@ T = TypeVar("T", bound=Server)
 class _ServerPool:
     folder: Path
     servers: list[tuple[Hashable, Server]] = attrs.field(factory=list)
+    stand_ins: dict[tuple[Path, str], Path] = attrs.field(factory=dict)  # by script and imports
+    preloaded_processes: ExitStack = attrs.field(factory=ExitStack)
 
 
 _shelf: _ServerPool | None = None
@@ -46,6 +51,29 @@ def pooled_servers(folder: Path) -> Iterator[None]:
         _shelf = None
         for _, server in shelf.servers:
             server.program.kill()
+        shelf.preloaded_processes.close()
+
+
+def pooled_script(script: Path, imports: str) -> Path:
+    """Return the path of a `preloaded` stand-in that all tests share. Each run is a new fork without earlier state."""
+    assert _shelf is not None, "pooled_script needs a `pooled_servers` block"
+    if (script, imports) not in _shelf.stand_ins:
+        stand_in = _shelf.preloaded_processes.enter_context(preloaded(_shelf.folder, script, imports))
+        _shelf.stand_ins[script, imports] = stand_in
+    return _shelf.stand_ins[script, imports]
+
+
+def pooled_python(folder: Path, imports: str) -> Path:
+    """Return the path of a `python3` that has completed the imports, and takes only a script and its arguments.
+
+    A script escapes the limits of a plugin's sandbox this way, so let one test start each plugin with the real Python.
+    Don't use this for lego: its Go library does not see the script's environment, and so would ignore the mocks.
+    """
+    python = new_folder(folder, "python") / "python3"
+    python.symlink_to(pooled_script(Path(__file__).with_name("run_script.py"), imports))
+    # Wait for the imports, which must not count against a plugin's timeout.
+    subprocess.run([python, os.devnull], check=True, timeout=WAIT_TIMEOUT_SECONDS)
+    return python
 
 
 @asynccontextmanager

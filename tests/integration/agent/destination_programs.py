@@ -16,7 +16,22 @@ from acme_manager.agent.destinations.program import DestinationProgram, Destinat
 from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.integration.dns.shipped import runner
 from tests.support.program import PATH, new_folder
+from tests.support.server_pool import pooled_python
 from tests.support.tls import authority
+
+_SDK_IMPORTS = {
+    "azure-key-vault": "import azure.identity, azure.keyvault.certificates",
+    # The SDK reads this variable of the mock on import.
+    "google-certificate-manager": (
+        "import os; os.environ['NO_GCE_CHECK'] = 'true'; import google.cloud.certificate_manager_v1"
+    ),
+    "redfish": "import redfish_utilities",
+}
+
+
+def build_preloaded_sdk_path(folder: Path, program: str) -> str:
+    """Return a PATH whose Python has imported a program's SDK. The import takes most of a run's CPU time."""
+    return f"{pooled_python(folder, _SDK_IMPORTS[program]).parent}:{PATH}"
 
 
 def build_program_input(*names: str) -> Mapping[str, Any]:

@@ -10,6 +10,7 @@ import sys
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -20,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
 from moto.server import ThreadedMotoServer
 
 from acme_manager.domain.certificates.keys import key_to_pem
-from tests.integration.agent.destination_programs import build_program_input
+from tests.integration.agent.destination_programs import build_preloaded_sdk_path, build_program_input
 from tests.support.program import LOOPBACK, PATH, new_folder
 from tests.support.servers.bmc import bmc
 from tests.support.servers.clouds import azure_key_vault, google_certificate_manager
@@ -133,11 +134,15 @@ def open_windows_host(folder: Path, login: Mapping[str, str]) -> Iterator[Remote
     """Serve the PFX file in a folder, as IIS does with its Central Certificate Store."""
     folder = new_folder(folder, "windows")
 
+    @cache  # decryption is slow
+    def convert_to_pem(pfx: bytes) -> str:
+        key, leaf, chain = pkcs12.load_key_and_certificates(pfx, PASSWORD.encode())
+        certificates = [certificate.public_bytes(Encoding.PEM).decode() for certificate in (leaf, *chain)]
+        return "".join([key_to_pem(key), *certificates])
+
     def load_store() -> None:
         for file in folder.glob("*.pfx"):
-            key, leaf, chain = pkcs12.load_key_and_certificates(file.read_bytes(), PASSWORD.encode())
-            certificates = [certificate.public_bytes(Encoding.PEM).decode() for certificate in (leaf, *chain)]
-            (folder / "loaded.pem").write_text("".join([key_to_pem(key), *certificates]))
+            (folder / "loaded.pem").write_text(convert_to_pem(file.read_bytes()))
 
     with _serve_https(folder / "loaded.pem", load_store) as port:
         flags = {
@@ -183,7 +188,7 @@ def open_bmc(folder: Path) -> Iterator[RemoteTarget]:
     """The second install command adds a check, which sees the certificate without its chain."""
     with bmc(folder, PASSWORD) as board:
         port = int(board.at.rpartition(":")[2])
-        target = _describe_device(folder, "redfish", port, PATH=_SDK_PATH)
+        target = _describe_device(folder, "redfish", port, PATH=build_preloaded_sdk_path(folder, "redfish"))
         check = {"check": f"{LOOPBACK}:{port}"}
         yield attrs.evolve(target, get_repeat_flags=lambda: {**target.get_repeat_flags(), **check})
         assert not any(PASSWORD.encode() in line for line in board.command_lines)
@@ -252,7 +257,7 @@ def open_azure(folder: Path) -> Iterator[RemoteTarget]:
             "tenant-id": env.pop("AZURE_TENANT_ID"),
             "client-id": env.pop("AZURE_CLIENT_ID"),
             "client-secret-file": write_file(folder, env.pop("AZURE_CLIENT_SECRET")),
-            "variables": _write_variables(folder, PATH=_SDK_PATH, **env),
+            "variables": _write_variables(folder, PATH=build_preloaded_sdk_path(folder, "azure-key-vault"), **env),
         }
         wrong_login = {"client-secret-file": write_file(folder, WRONG_PASSWORD)}
         yield RemoteTarget(flags, wrong_login, lambda: cloud.versions["www"][-1])
@@ -262,11 +267,12 @@ def open_azure(folder: Path) -> Iterator[RemoteTarget]:
 def open_google(folder: Path) -> Iterator[RemoteTarget]:
     with google_certificate_manager(folder) as cloud:
         env = dict(cloud.env)
+        env["PATH"] = build_preloaded_sdk_path(folder, "google-certificate-manager")
         flags = {
             "target": "google-certificate-manager",
             "project": env.pop("GOOGLE_CLOUD_PROJECT"),
             "certificate-name": env.pop("GOOGLE_CERTIFICATE_NAME"),
             "service-account": env.pop("GOOGLE_APPLICATION_CREDENTIALS"),
-            "variables": _write_variables(folder, PATH=_SDK_PATH, **env),
+            "variables": _write_variables(folder, **env),
         }
         yield RemoteTarget(flags, {"project": "other"}, lambda: cloud.versions["www"][-1])

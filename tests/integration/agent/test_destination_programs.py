@@ -16,7 +16,11 @@ from moto.server import ThreadedMotoServer
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.destinations.program import DestinationProgram
 from acme_manager.common.plugin_runner import locate_shipped_plugin
-from tests.integration.agent.destination_programs import build_program_input, run_destination_program
+from tests.integration.agent.destination_programs import (
+    build_preloaded_sdk_path,
+    build_program_input,
+    run_destination_program,
+)
 from tests.integration.dns.shipped import runner
 from tests.support.preloaded_script import preloaded
 from tests.support.program import LOOPBACK, PATH
@@ -124,6 +128,7 @@ async def test_bmc_that_delays_and_restarts_is_deployed_to_or_gives_the_reason(t
         maker.issue_cert("127.0.0.1").configure_cert(board.context)
         env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "secret"}
         env["REDFISH_CA_FILE"] = str(tmp_path / "maker.pem")
+        env["PATH"] = build_preloaded_sdk_path(tmp_path, "redfish")
         assert (
             "a different certificate"
             in (await run_destination_program(tmp_path, "redfish", "verify", first, **env))["error"]

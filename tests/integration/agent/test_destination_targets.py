@@ -18,12 +18,13 @@ from acme_manager.common.plugin_runner import locate_shipped_plugin
 from acme_manager.domain.certificates.certificate import certificate_to_json
 from tests.integration.agent.destination_programs import build_program_input, run_destination_program
 from tests.integration.agent.kubernetes_pod import open_pod
-from tests.support.preloaded_script import preloaded
 from tests.support.program import PATH
+from tests.support.server_pool import pooled_script
 from tests.support.servers.bmc import bmc
+from tests.unit.agent.conftest import no_services
 from tests.unit.agent.harness import host
 
-__all__ = ["host"]
+__all__ = ["host", "no_services"]
 
 # Only a variable names the target of these programs, so no change of an entry can move it. They have their own tests.
 NAMED_TARGETS = {"azure-key-vault", "google-certificate-manager", "windows"}
@@ -86,7 +87,7 @@ def destination(program, host, monkeypatch):
     with ExitStack() as stack:
         env, read = open_target(program, host.folder, stack)
         script = locate_shipped_plugin(f"destinations/{program}")
-        executable = stack.enter_context(preloaded(host.folder, script, IMPORTS.get(program, "")))
+        executable = pooled_script(script, IMPORTS.get(program, ""))
 
         async def run_action(_program, action, **payload):
             output = await run_destination_program(host.folder, executable, action, payload, **env)

@@ -28,9 +28,9 @@ from tests.integration.agent.web_host import (
 )
 from tests.integration.site import Site, case, leaf, open_site
 from tests.support.node import API_KEY, AS_ADMINISTRATOR
-from tests.support.preloaded_script import preloaded
 from tests.support.program import new_folder
 from tests.support.request_defaults import with_cli_defaults
+from tests.support.server_pool import pooled_script
 from tests.support.servers.sshd import sshd
 
 CERTIFICATE = {"issuer": "pebble", "domain": "www.example.test"}
@@ -70,12 +70,11 @@ class Network:
 
 @asynccontextmanager
 async def open_network(folder: Path) -> AsyncIterator[Network]:
-    with preloaded(folder, CLIENT, IMPORTS) as program:
-        async with open_site(folder, sections=TLS) as site, site.node.anonymous() as browser, site.node.client() as api:
-            admin = Administrator(browser)
-            await admin.send("login", secret=API_KEY)
-            (await api.post("/api/v1/certificate", json=with_cli_defaults(**CERTIFICATE))).raise_for_status()
-            yield Network(folder, site, api, admin, program)
+    async with open_site(folder, sections=TLS) as site, site.node.anonymous() as browser, site.node.client() as api:
+        admin = Administrator(browser)
+        await admin.send("login", secret=API_KEY)
+        (await api.post("/api/v1/certificate", json=with_cli_defaults(**CERTIFICATE))).raise_for_status()
+        yield Network(folder, site, api, admin, pooled_script(CLIENT, IMPORTS))
 
 
 async def install(host: WebHost, line: str, flags: Mapping[str, str], exit_code: int = 0) -> str:

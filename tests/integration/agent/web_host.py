@@ -22,8 +22,8 @@ import trio
 from acme_manager.common.config import dotenv
 from tests.support import closing_check
 from tests.support.loopback_address import ADDRESS, reserve_address
-from tests.support.preloaded_script import preloaded
 from tests.support.program import WAIT_TIMEOUT_SECONDS, Program, get, new_folder
+from tests.support.server_pool import pooled_script
 
 ROOT = Path(__file__).parents[3]
 CLIENT = Path(sys.executable).with_name("acme-manager-client")
@@ -33,8 +33,12 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent import run
 from acme_manager.agent.commands import subcommands
 from acme_manager.agent.verification import listeners
+from acme_manager.common.tls_probe import sampling
+from acme_manager.domain.certificates import chain
 from tests.support.fork_server import hide_machine_from_agent
 
+sampling._HANDSHAKES_PER_SERVER = 1  # each address has a single server
+chain._PBKDF2_ROUNDS = 1000  # the key derivation of PKCS#12 is slow on purpose
 hide_machine_from_agent()
 read_all = listeners._read_listening_sockets
 listeners._read_listening_sockets = lambda process: (row for row in read_all(process) if row[1][0] == {ADDRESS!r})
@@ -80,8 +84,7 @@ class WebHost:
             flags = ("--web-server=nginx", *flags)
         setup_flags = shlex.join([f"--root={self.folder}", *flags])
         line = re.sub(r"\| sudo sh( -s --)?", lambda _: f"| sh -s -- {setup_flags}", line)
-        path = f"{self.folder}/bin:{os.environ['PATH']}"
-        environ = {"PATH": path, "PYTHONPATH": str(ROOT), "no_proxy": "*", "SUDO_USER": "admin"}
+        environ = {**self._environment, "no_proxy": "*", "SUDO_USER": "admin"}
         run = subprocess.run
         return await trio.to_thread.run_sync(
             lambda: run(
@@ -104,8 +107,15 @@ class WebHost:
         files = {"config-path": "client-config.yml", "token-file": "token"}
         flags = [f"--client.{flag}={etc}/acme-manager/{name}" for flag, name in files.items()]
         command = [f"{self.folder}/bin/acme-manager-client", *variables["FLAGS"].split(), *flags, "--client.once"]
-        environ = {"PATH": f"{self.folder}/bin:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), **variables}
-        return (await trio.run_process(command, env=environ, check=False)).returncode
+        return (await trio.run_process(command, env={**self._environment, **variables}, check=False)).returncode
+
+    @property
+    def _environment(self) -> dict[str, str]:
+        return {
+            "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"],  # a single CA, because loading the system's CAs is slow
+        }
 
 
 @asynccontextmanager
@@ -126,6 +136,7 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
     command = where / "bin/nginx"
     command.write_text(NGINX_COMMAND.format(folder=where, config=config, timeout=WAIT_TIMEOUT_SECONDS))
     command.chmod(0o755)
+    (where / "bin/acme-manager-client").symlink_to(pooled_script(CLIENT, IMPORTS))
     argv = ("nginx", "-e", "stderr", "-p", str(where), "-c", str(config), "-g", "daemon off;")
     nginx = Program(argv=argv, folder=where)
     async with reserve_address():
@@ -133,9 +144,7 @@ async def web_host(folder: Path) -> AsyncIterator[WebHost]:
         # The port is open before a worker and the PID file exist.
         await nginx.ready(lambda: get(f"http://{ADDRESS}/"))
         try:
-            with preloaded(folder, CLIENT, IMPORTS) as program:
-                (where / "bin/acme-manager-client").symlink_to(program)
-                yield WebHost(folder=where, site=site, nginx=nginx)
+            yield WebHost(folder=where, site=site, nginx=nginx)
         finally:
             nginx.kill()
 
