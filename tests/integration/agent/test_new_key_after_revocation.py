@@ -11,6 +11,7 @@ from acme_manager.agent.run import OK
 from tests.integration.site import case, eventually, open_site
 from tests.support import closing_check
 from tests.support.agent import agent_of
+from tests.support.fork_server import QUICK_PRESENCE
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
 
@@ -123,7 +124,7 @@ async def test_a_running_agent_replaces_its_key_without_waiting_for_its_next_run
         async def has_new_key():
             return key_file.read_text() != old_key
 
-        with worker.serving():
+        with worker.serving(environ={QUICK_PRESENCE: "1"}):
             await eventually(has_reported)
             old_key = key_file.read_text()
             (await site.api.post("/api/v1/certificate/replace-key", json=WORKER)).raise_for_status()

@@ -15,6 +15,7 @@ from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.state import local_deployments
 from acme_manager.agent.verification import service_results, verifier
+from acme_manager.common.tls_probe import sampling
 from tests.integration.site import case, open_site
 from tests.support import closing_check
 from tests.support.fork_server import completed
@@ -128,6 +129,7 @@ async def test_trouble_with_one_service_never_repeats_the_hook_of_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
+    monkeypatch.setattr(sampling, "_HANDSHAKES_PER_SERVER", 1)  # each port has a single server
     places = AgentInstallation(tmp_path / "host")
     async with open_site(tmp_path) as site:
         places.write_server_connection_settings(site.node.url, "", site.node.token, {})

@@ -30,7 +30,10 @@ def read_fullchain(pfx_file: Path) -> str:
     return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in (leaf, *chain))
 
 
-async def test_central_certificate_store_gets_a_file_per_name_without_a_shell(tmp_path: Path) -> None:
+async def test_central_certificate_store_gets_a_file_per_name_without_a_shell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("acme_manager.domain.certificates.chain._PBKDF2_ROUNDS", 1000)  # PowerShell gets the default
     store = new_folder(tmp_path, "IIS's [central] store")
     async with sshd(tmp_path) as login:
         identity = tmp_path / login["SSH_IDENTITY"]

@@ -8,7 +8,6 @@ import os
 import re
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import partial
@@ -28,6 +27,7 @@ from acme_manager.server.notifiers.send import NotificationFailed, send_via_appr
 from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver, validate_receiver
 from tests.support import tls
 from tests.support.faults import Reply, Request, faulty_server
+from tests.support.fork_server import completed
 from tests.support.preloaded_script import preloaded
 from tests.support.servers.chat_services import services
 from tests.support.servers.mailbox import SECRET, mailbox
@@ -70,20 +70,16 @@ async def test_command_sends_a_test_notification_or_reports_the_error(tmp_path: 
         receivers = [mail | {"to": f"file:{tmp_path}/address"}, lost]
         (tmp_path / "config.yml").write_text(yaml.safe_dump({"common": {"notifications": receivers}, **CONFIG}))
 
-        async def test(name: str) -> subprocess.CompletedProcess[str]:
-            command = [sys.executable, "-m", "acme_manager", f"--notifications.test={name}"]
-            run = partial(
-                subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=90
-            )
-            return await trio.to_thread.run_sync(run)
+        async def test(name: str) -> subprocess.CompletedProcess[bytes]:
+            return await completed([f"--notifications.test={name}"], folder=tmp_path, env=os.environ)
 
         sent = await test("mail")
-        assert (sent.returncode, sent.stdout) == (0, "the test notification for 'mail' was accepted\n"), sent.stderr
+        assert (sent.returncode, sent.stdout) == (0, b"the test notification for 'mail' was accepted\n"), sent.stderr
         assert [title for title, _ in box.mails] == ["Test notification"]
         failed = await test("lost")
         assert failed.returncode == 1
-        assert "127.0.0.1" in failed.stderr
-        assert "topsecret" not in failed.stderr
+        assert b"127.0.0.1" in failed.stderr
+        assert b"topsecret" not in failed.stderr
 
 
 def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: Any) -> Notification:

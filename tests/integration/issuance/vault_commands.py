@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from pathlib import Path
 
 import trio
 
 from scripts.support.markdown_pages import blocks
-from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 from tests.support.servers.openbao import OpenBao, product
 
 PAGE = list(blocks("docs/certificates/vault-pki.md"))
@@ -19,7 +18,8 @@ SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
 
 async def run_vault_commands(commands: str, bao: OpenBao, folder: Path) -> None:
     """Run an administrator's commands, with whatever program that server has."""
-    shutil.copy(product().binary, folder / "vault")
+    (folder / "vault").unlink(missing_ok=True)
+    (folder / "vault").symlink_to(find_program(product().binary))
     environ = {
         "PATH": os.pathsep.join([str(folder), str(Path(sys.executable).parent), os.environ["PATH"]]),
         "HOME": str(folder),
