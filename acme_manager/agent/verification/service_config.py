@@ -42,16 +42,20 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
 
     If the search times out, a reference is assumed, and the result is `SEARCH_TIMED_OUT`.
     """
-    escaped_paths = [re.escape(os.fsencode(file)) for file in files if file.exists()]
-    if not escaped_paths:
+    paths = [os.fsencode(file) for file in files if file.exists()]
+    if not paths:
         return ""
+    escaped_paths = map(re.escape, paths)
     pattern = re.compile(rb"^[ \t]*[^#; \t\n][^\n]*(?:%b)(?![\w-]|\.\w)" % b"|".join(escaped_paths), re.MULTILINE)
+
+    def has_reference(config_file: Path) -> bool:
+        text = read_small_file_or_empty(config_file)
+        return any(path in text for path in paths) and bool(pattern.search(text))  # the pattern is much slower
+
     results = list[str]()
     _HUNG_SEARCHES[:] = filter(Thread.is_alive, _HUNG_SEARCHES)
     if not _HUNG_SEARCHES:
-        search = (
-            str(path) for path in _list_config_files(_CONFIG_ROOT) if pattern.search(read_small_file_or_empty(path))
-        )
+        search = map(str, filter(has_reference, _list_config_files(_CONFIG_ROOT)))
         search_thread = Thread(target=lambda: results.append(next(search, "")), daemon=True)
         search_thread.start()
         search_thread.join(_SEARCH_TIMEOUT_SECONDS)
