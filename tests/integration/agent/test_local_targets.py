@@ -21,6 +21,7 @@ from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine_with_preloaded_agent, wait_for_shell_condition
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
 from tests.integration.agent.printed_lines import read_printed_lines
+from tests.integration.agent.trimmed_etc import TRIM_ETC_SCRIPT
 from tests.integration.site import eventually
 from tests.support import closing_check
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
@@ -35,6 +36,7 @@ systemctl cat "container-$5" >/dev/null || exit
 systemctl is-active --quiet "container-$5" && echo true || echo false
 """
 PREPARE = f"""
+{TRIM_ETC_SCRIPT}
 ln -s {sys.prefix}/bin/acme-manager-client /usr/bin/
 cp {UNIT} /etc/systemd/system/
 echo '127.0.0.1 localhost' >/etc/hosts
@@ -58,6 +60,7 @@ class Shop {
     }
 }
 """
+JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"  # for less CPU time
 TLS_SERVICE = "openssl s_server -www -accept {port} -cert {chain} -cert_chain {chain} -key {key}"
 
 
@@ -116,6 +119,9 @@ def configure_container(host: Host, output: str) -> None:
 
 def configure_java(host: Host, output: str) -> None:
     host.append("/opt/Shop.java", JAVA_SERVICE)
+    host.machine.run(
+        f"{find_program('java')} {JVM_OPTIONS} --module jdk.compiler/com.sun.tools.javac.Main /opt/Shop.java"
+    )
     host.append("/opt/options", read_printed_lines(output, "default keystore").replace("YOUR_PASSWORD", PASSWORD))
     host.machine.run("systemctl start shop")
 
@@ -161,7 +167,7 @@ def set_up_unconfigured_service(host: Host, target: str) -> None:
 @pytest.mark.parametrize("alone_first", [(), pytest.param(tuple(CASES), marks=pytest.mark.long)])
 def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_first: tuple[str, ...]) -> None:
     """All targets share one certificate and a sandboxed agent. Each target in `alone_first` also gets a new host."""
-    java = f"{find_program('java')} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC @/opt/options /opt/Shop.java"
+    java = f"{find_program('java')} {JVM_OPTIONS} @/opt/options -cp /opt Shop"
     with (
         booted_machine_with_preloaded_agent(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine,
         open_machine_server(machine, tmp_path) as server,
@@ -190,8 +196,8 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
             else:
                 set_up_unconfigured_service(host, target)
         host.renew_and_expect_handshakes(*(endpoint for case in CASES.values() for endpoint in case.endpoints))
-        wait_for_shell_condition(machine, "acme-manager-client status")
         host.expect_deployed_on_server()
+        wait_for_shell_condition(machine, "acme-manager-client status")
         (entry,) = yaml.safe_load(machine.run("cat /etc/acme-manager/client-config.yml"))["certificate"]
         hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
         restart_hooks = [hooks["app"], hooks["shop"]]

@@ -17,6 +17,7 @@ from scripts.packages.system import DebianContainer
 from scripts.support.markdown_pages import blocks
 from tests.integration.agent.booted_machine import ROOT, UNIT, booted_machine, wait_for_shell_condition
 from tests.integration.agent.machine_server import OWNER, open_machine_server
+from tests.integration.agent.trimmed_etc import TRIM_ETC_SCRIPT
 from tests.support.mutual_tls import SERVER_ISSUER
 
 pytestmark = pytest.mark.starts_first
@@ -61,6 +62,7 @@ SystemCallFilter=@resources
 
 # Fresh data for the services.
 PREPARE = f"""
+{TRIM_ETC_SCRIPT}
 for folder in /var/lib/postgresql /var/lib/mysql /var/lib/redis /etc/postgresql; do
     owner=$(stat --format=%U:%G $folder)
     mount -t tmpfs -o mode=755 tmpfs $folder
