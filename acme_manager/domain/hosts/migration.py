@@ -13,6 +13,8 @@ import msgspec
 
 MIGRATION_FLAG = "migrate"
 """The flag of `acme-manager-client setup` that the install script sets for a command without a certificate."""
+STOP_OLD_CLIENT_FLAG = "stop-old-client"
+STOP_OLD_CLIENT_COMMAND = f"sudo acme-manager-client setup --{STOP_OLD_CLIENT_FLAG}"
 MAX_PROPOSED_CERTIFICATES = 100
 MAX_PROPOSED_NAMES = 1000
 MAX_PROPOSAL_BYTES = 128 * 1024
