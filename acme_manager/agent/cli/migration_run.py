@@ -77,7 +77,6 @@ class MigrationRun:
         trial_plans = list_plans(plan_sites(self._host, migration, migration.pending))
         if trial_plans:  # order nothing that the sites or the agent's configuration can't take
             render_agent_configs(self._places, trial_plans)
-        self._routes.hold_back_for_old_clients()
         unrouted = [certificate for certificate in migration.pending if certificate.route_names]
         if unrouted:
             print("Adding the challenge routes...", flush=True)
@@ -88,9 +87,7 @@ class MigrationRun:
         if migration.pending:
             print("Installing the certificates...", flush=True)
             self._install()
-        waiting = self._routes.hold_back_for_old_clients()  # a failed order leaves more renewals to the old client
-        ready = [certificate for certificate in migration.pending if certificate not in waiting]
-        with_sites = [certificate for certificate in ready if certificate.candidate.web_servers]
+        with_sites = [certificate for certificate in migration.pending if certificate.candidate.web_servers]
         if with_sites:
             print("Switching the sites...", flush=True)
             _run_step(self._switch_sites, with_sites)
@@ -98,7 +95,6 @@ class MigrationRun:
         for certificate in migration.pending:
             if certificate.candidate.targets or not certificate.candidate.web_servers:
                 _run_step(self._set_up_services, [certificate])
-        self._routes.postpone_blocking_routes(waiting)
         with defer_interruption() as interruption:
             self._start_agent()
             self._routes.remove_abandoned(interruption)

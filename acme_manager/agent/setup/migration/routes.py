@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import product
-from pathlib import Path
+from collections.abc import Sequence
 
 import attrs
 
@@ -24,7 +22,6 @@ from acme_manager.agent.setup.challenges.routes import (
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import list_port_80_certificates
-from acme_manager.agent.setup.migration.blocked_renewals import BlockedRenewal, find_blocked_renewals
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -62,7 +59,7 @@ class MigrationRoutes:
         names = {name for certificate in certificates for name in certificate.route_names}
         change = None
         if server:
-            change = plan_routes(server, add=names, webroots=self._list_shared_webroots(names))
+            change = plan_routes(server, add=names)
             _apply_change(server, change, interruption)  # even without edits: a killed run may lack its reload
         failures = find_unrouted_names(names, change)
         for certificate in certificates:
@@ -105,54 +102,10 @@ class MigrationRoutes:
         competing = list_port_80_certificates(self.host.places)
         return _describe_port_80_conflict([other for other in competing if other.file not in replaced_files])
 
-    def hold_back_for_old_clients(self) -> Mapping[MigratedCertificate, BlockedRenewal]:
-        """Fail the pending certificates whose routes would block a needed renewal, unless manual steps end the need.
-
-        Return those exceptions. Their services get the new files, but their sites have to wait.
-        """
-        while True:  # a certificate that fails needs its old client too
-            pending = self.migration.pending
-            waiting = {}
-            for certificate, blocked in self._find_blocked_renewals(switching=pending).items():
-                if certificate not in pending:
-                    continue
-                if blocked.needs_only_manual_steps and certificate.candidate.targets:
-                    waiting[certificate] = blocked
-                else:
-                    certificate.fail(blocked)
-            if self.migration.pending == pending:
-                return waiting
-
-    def postpone_blocking_routes(self, waiting: Mapping[MigratedCertificate, BlockedRenewal]) -> None:
-        """Have `remove_abandoned` remove the routes of `waiting`, and all other routes that block a needed renewal."""
-        for certificate, blocked in {**self._find_blocked_renewals(switching=()), **waiting}.items():
-            certificate.is_route_postponed = True
-            if certificate.outcome is None or str(blocked.renewal) not in certificate.detail:
-                certificate.fail(f"{blocked}\n{certificate.detail}")
-
-    def _find_blocked_renewals(
-        self, *, switching: Sequence[MigratedCertificate]
-    ) -> Mapping[MigratedCertificate, BlockedRenewal]:
-        if not any(candidate.renewals for candidate in self.migration.candidates.values()):
-            return {}
-        web_server = get_web_server_name(find_http_web_server())
-        return find_blocked_renewals(self.host.places, self.migration, web_server, switching=switching)
-
     def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
         migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}
         certificates = (item for migration in migrations.values() for item in migration.certificates.values())
         return [certificate for certificate in certificates if certificate.needs_route]
-
-    def _list_shared_webroots(self, names: set[str]) -> set[tuple[str, Path]]:
-        """Return the folders in which other clients validate these names."""
-        webroots = set[tuple[str, Path]]()
-        for candidate in self.migration.candidates.values():
-            shared_names = names.intersection(candidate.names)
-            renewals = [renewal for renewal in candidate.renewals if renewal.is_renewed and shared_names]
-            webroots.update(
-                product(shared_names, (Path(folder) for renewal in renewals for folder in renewal.webroots))
-            )
-        return webroots
 
     def _ask_for_forwarding(
         self, certificates: Sequence[MigratedCertificate], server: WebServerDriver | None, obstacle: str

@@ -32,7 +32,6 @@ class MigratedCertificate(msgspec.Struct, kw_only=True, eq=False):
     adds_entry: bool = False
     is_in_use: bool = False  # a site or service may read the agent's files, so the entry has to stay
     is_returned: bool = False  # `service remove` has given the certificate back to its old client
-    is_route_postponed: bool = False  # until the next run, because another client still needs the challenges
     outcome: SwitchOutcome | None = None  # None: in progress
     detail: str = ""
 
@@ -49,7 +48,7 @@ class MigratedCertificate(msgspec.Struct, kw_only=True, eq=False):
     @property
     def needs_route(self) -> bool:
         """Whether the challenges of the certificate's names must keep reaching the server."""
-        return not (self.is_abandoned or self.is_returned or self.is_route_postponed)
+        return not (self.is_abandoned or self.is_returned)
 
     def fail(self, reason: object) -> None:
         """Leave the certificate out of the remaining steps of this run."""
@@ -98,7 +97,6 @@ class Migration(msgspec.Struct, kw_only=True):
         for certificate in self.certificates.values():
             if certificate.outcome is not SwitchOutcome.MIGRATED:
                 certificate.is_returned = False
-                certificate.is_route_postponed = False
                 certificate.outcome = None
                 certificate.detail = ""
                 self.is_finished = False

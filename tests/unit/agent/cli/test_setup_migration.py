@@ -22,19 +22,16 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory import readers
-from acme_manager.agent.setup.inventory.host import take_inventory
-from acme_manager.agent.setup.migration.blocked_renewals import find_blocked_renewals
-from acme_manager.agent.setup.migration.state import Migration, lock_migrations
+from acme_manager.agent.setup.migration.state import lock_migrations
 from acme_manager.agent.setup.targets import local_questions
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.migration import MigrationState, OrderState, SelectedCertificate
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import DEAD_NAME, FakeServer, MigratingHost
 
 NAMES = ("a.test", "b.test", "new.test")
-BEHIND_PROXY = "standalone\nhttp01_port = 8888"
 EVENTS = [
     *("POST ", "POST ", "POST /status"),
     *("reload", "POST /orders", "POST /status"),
@@ -287,59 +284,6 @@ def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     assert "exports" not in host.places.config.read_text()
     host.setup("--undo", "--dry-run")
     assert "the migration of a.test, b.test" in host.output
-
-
-@pytest.mark.exhaustive
-def test_nothing_is_ordered_while_a_script_needs_a_renewal_that_the_route_would_block(empty_host):
-    host = empty_host
-    file = host.add_lineage("a.test", authenticator=BEHIND_PROXY)
-    host.add_site("a.test", file=file)
-    write(host.root, {"usr/local/bin/copy": f"scp {file} nas:\n"})
-    files = host.read_files()
-    assert (host.migrate(), host.server.ordered, host.read_files()) == (3, [], files)
-    assert "would block the renewals of certbot's certificate a.test" in host.output
-    (host.root / "usr/local/bin/copy").unlink()
-    assert host.setup("--retry") == 0, host.output
-    host.expect_migrated("a.test")
-
-
-@pytest.mark.exhaustive
-def test_client_behind_a_proxy_keeps_its_challenges_and_sites_until_the_manual_step(host):
-    old_file = host.add_lineage("b.test", authenticator=BEHIND_PROXY)
-    configure_postfix(host, old_file)
-    files = host.read_files()
-    for _ in range(2):
-        assert (host.migrate(), host.server.results["b.test"]) == (3, "manual_step")
-        assert "postconf -e" in host.output
-        text = host.sites.read_text()
-        assert ("$host = b.test" in text, "le/b.test" in text, "le/a.test" in text) == (False, False, True)
-    configure_postfix(host, host.root / "etc/ssl/acme-manager/mail/fullchain.pem")
-    assert host.setup("--retry") == 0, host.output
-    host.expect_migrated(*NAMES)
-    configure_postfix(host, old_file)
-    expect_undo(host, files)
-
-
-@pytest.mark.exhaustive
-def test_failed_certificate_keeps_the_challenges_of_a_shared_name(host):
-    configure_postfix(host, host.add_lineage("mail.test", "b.test", authenticator=BEHIND_PROXY))
-    host.server.order_states["mail.test"] = OrderState.FAILED
-    assert host.migrate() == 3
-    host.expect_migrated("a.test", "new.test")
-
-
-@pytest.mark.parametrize(
-    ("authenticator", "blocking_servers"),
-    [(BEHIND_PROXY, ["nginx", "haproxy"]), ("webroot", ["haproxy"]), ("dns-rfc2136", []), ("standalone", [])],
-)
-def test_route_blocks_only_the_clients_that_need_forwarding(host, authenticator, blocking_servers):
-    host.add_lineage("b.test", authenticator=authenticator)
-    (candidate,) = [candidate for candidate in take_inventory(host.places).candidates if "b.test" in candidate.names]
-    migration = Migration(id="id", secret="", url="", candidates={"1": candidate})
-    selection = SelectedCertificate(key="1", names=("b.test",), route_names=("b.test",))
-    migration.update(replace(host.server.status, certificates=(selection,)))
-    for server in ("nginx", "haproxy"):
-        assert bool(find_blocked_renewals(host.places, migration, server, switching=())) == (server in blocking_servers)
 
 
 def test_proposal_names_the_file_of_a_site_without_tls(host):
