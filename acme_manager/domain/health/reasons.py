@@ -36,7 +36,7 @@ _EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
 _EXPIRY_WARNING_LIFETIME_DIVISOR = 5
 # A certificate that lasts longer than the usual three months of ACME may be purchased, and a purchase takes time. The
 # warning still has to start after the 30 days before expiry at which many programs renew, whatever the lifetime.
-_MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
+MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
 _PURCHASE_WARNING_SECONDS = 28 * SECONDS_PER_DAY
 
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
@@ -209,7 +209,7 @@ def compute_expiry_warning_time(begins: float, ends: float, *, is_managed: bool 
     A managed certificate needs no early warning, because it has its own renewal date or reminders.
     """
     lifetime = max(0, ends - begins)
-    may_need_purchase = not is_managed and lifetime > _MAX_USUAL_ACME_LIFETIME_SECONDS
+    may_need_purchase = not is_managed and lifetime > MAX_USUAL_ACME_LIFETIME_SECONDS
     period = _PURCHASE_WARNING_SECONDS if may_need_purchase else _EXPIRY_WARNING_SECONDS
     return ends - min(period, lifetime / _EXPIRY_WARNING_LIFETIME_DIVISOR)
 

@@ -16,24 +16,36 @@ ROOT_KEY, CA_KEY, KEY, OTHER_KEY = (generate_private_key_pem("ec256") for _ in r
 NAMES = ("example.com", "www.example.com")
 
 
-def made(names: tuple[str, ...], key: str, *, by: tuple[str, str], begins: datetime, ca: bool = False) -> str:
+def made(
+    names: tuple[str, ...],
+    key: str,
+    *,
+    by: tuple[str, str],
+    begins: datetime,
+    ca: bool = False,
+    days: int = 90,
+    policy: str = "",
+) -> str:
     def name(text: str) -> x509.Name:
         return x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, text)])
 
     issuer, issuer_key = by
-    public, ends = parse_rsa_or_ecdsa_key(key).public_key(), begins + timedelta(days=90)
+    public, ends = parse_rsa_or_ecdsa_key(key).public_key(), begins + timedelta(days=days)
     builder = x509.CertificateBuilder(name(issuer), name(names[0]), public, 1, begins, ends)
     if not ca:
         alternatives = x509.SubjectAlternativeName([x509.DNSName(name) for name in names])
         builder = builder.add_extension(alternatives, critical=False)
+    if policy:
+        policies = x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(policy), None)])
+        builder = builder.add_extension(policies, critical=False)
     return builder.sign(parse_rsa_or_ecdsa_key(issuer_key), hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
 
 CA = made(("Some CA",), CA_KEY, by=("Root", ROOT_KEY), begins=NOW, ca=True)
 
 
-def leaf(key: str = KEY, *, age: int = 10, names: tuple[str, ...] = NAMES) -> str:
-    return made(names, key, by=("Some CA", CA_KEY), begins=NOW - timedelta(days=age))
+def leaf(key: str = KEY, *, age: int = 10, names: tuple[str, ...] = NAMES, days: int = 90, policy: str = "") -> str:
+    return made(names, key, by=("Some CA", CA_KEY), begins=NOW - timedelta(days=age), days=days, policy=policy)
 
 
 OLD, NEW = leaf(OTHER_KEY, age=70), leaf()

@@ -31,6 +31,10 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.health.reasons import MAX_USUAL_ACME_LIFETIME_SECONDS
+
+# The CA/Browser Forum's policies for extended, organization and individual validation.
+_IDENTITY_VALIDATION_POLICIES = frozenset({"2.23.140.1.1", "2.23.140.1.2.2", "2.23.140.1.2.3"})
 
 
 class HostInventory(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,7 +115,6 @@ def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trus
     key_type = encryption_to_key_type(describe_public_key(leaf.public_key()))
     reasons = (_find_skip_reason(survey.read_chain(used.file), used.renewal, trust) for used in group)
     users = survey.list_users(reference for used in group for reference in used.references)
-    script_reason = SkipReason.SCRIPT if any(user.is_script for user in users) else None
     return Candidate(
         names=_select_valid_names(names, IdentifierType.DNS, IdentifierType.IP),
         users=users,
@@ -119,7 +122,7 @@ def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trus
         file=str(group[0].file),
         is_trusted=any(_has_trusted_root(survey.read_chain(used.file), trust) for used in group),
         renewals=renewals,
-        reason=next(filter(None, reasons), script_reason),
+        reason=next(filter(None, reasons), None),
     )
 
 
@@ -139,9 +142,18 @@ def _find_skip_reason(
 ) -> SkipReason | None:
     if is_self_issued(chain[0]) or not (_is_publicly_logged(chain[0]) or _has_trusted_root(chain, trust)):
         return SkipReason.PRIVATE
-    if renewal is None:
+    if renewal is None and _looks_purchased(chain[0]):
         return SkipReason.PURCHASED
-    return SkipReason.HOOK if renewal.hooks else None
+    return None
+
+
+def _looks_purchased(leaf: x509.Certificate) -> bool:
+    """Return True if the CA has validated more than the names, or the lifetime is longer than usual for ACME."""
+    policies = find_x509_extension(leaf, x509.CertificatePolicies) or ()
+    if any(policy.policy_identifier.dotted_string in _IDENTITY_VALIDATION_POLICIES for policy in policies):
+        return True
+    lifetime = leaf.not_valid_after_utc - leaf.not_valid_before_utc
+    return lifetime.total_seconds() > MAX_USUAL_ACME_LIFETIME_SECONDS
 
 
 def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:

@@ -18,6 +18,7 @@ class SkipReason(enum.StrEnum):
     NO_TLS = "no_tls"
     PURCHASED = "purchased"
     PRIVATE = "private"
+    # No inventory gives these reasons, but the migrations that release 0.5.0 has stored contain them.
     HOOK = "hook"
     SCRIPT = "script"
 
@@ -52,11 +53,6 @@ class FileUser(msgspec.Struct, frozen=True, kw_only=True):
     location: str  # usually a configuration file
     web_server: str = ""  # a key of WEB_SERVERS, if a site has the certificate
     target: str = ""  # the ID of the catalogue's target for this service
-
-    @property
-    def is_script(self) -> bool:
-        """Whether this is a cron job or an administrator's script, whose purpose only a person knows."""
-        return not (self.web_server or self.target)
 
     def __str__(self) -> str:
         return f"{self.service} ({self.location})"

@@ -18,10 +18,10 @@ PORT_80_NOTE = (
 _ROUTE_NOTE = "If a name needs HTTP-01, its site gets a route to the agent's relay, which listens on loopback."
 _SKIP_REASONS = {
     SkipReason.NO_TLS: "the site has no certificate for these names",
-    SkipReason.PURCHASED: "no ACME client renews the certificate, which may be purchased",
+    SkipReason.PURCHASED: (
+        "no known ACME client was found, and the certificate's lifetime or validation level suggests a purchase"
+    ),
     SkipReason.PRIVATE: "the certificate is self-signed, or from a private CA",
-    SkipReason.HOOK: "the renewal runs a hook, which would stop",
-    SkipReason.SCRIPT: "a script or cron job names the files, and would keep using the old certificate",
 }
 
 

@@ -280,7 +280,7 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
 def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     write(host.root, {"etc/cron.d/copy": f"@daily root rsync -L {host.root}/etc/letsencrypt/live/b.test/ nas:\n"})
     assert (host.migrate(), host.list_stopped_renewals()) == (0, {"a.test"})
-    assert "Not selected by default: a script" in host.output
+    assert host.output.count("Not selected by default") == 1, "only the site without a certificate"
     assert "exports" not in host.places.config.read_text()
     host.setup("--undo", "--dry-run")
     assert "the migration of a.test, b.test" in host.output

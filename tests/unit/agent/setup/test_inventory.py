@@ -88,7 +88,7 @@ def test_each_certificate_in_use_and_each_plain_site_is_one_candidate(host: Host
     host.add_site("a.test www.a.test")
     host.add_site("plain.test www.plain.test localhost ~^x 10.0.0.1")
     host.add_lineage("unused.test")
-    host.write({"etc/ssl/bought.crt": leaf(names=("bought.test",))})
+    host.write({"etc/ssl/bought.crt": leaf(names=("bought.test",), days=199)})
     host.add_site("bought.test", "ROOT/etc/ssl/bought.crt")
     for name, file in {
         "own.test": host.root / "etc/ssl/own.pem",
@@ -110,6 +110,29 @@ def test_each_certificate_in_use_and_each_plain_site_is_one_candidate(host: Host
         ("plain.test www.plain.test", "", "nginx", 0, SkipReason.NO_TLS),
         ("www.a.test a.test", "ec256", "nginx", 2, None),
     ]
+
+
+@pytest.mark.parametrize(
+    ("days", "policy", "reason"),
+    [
+        (90, "2.23.140.1.2.1", None),
+        (100, "2.23.140.1.2.1", SkipReason.PURCHASED),
+        (90, "2.23.140.1.2.2", SkipReason.PURCHASED),
+        (90, "2.23.140.1.1", SkipReason.PURCHASED),
+    ],
+)
+def test_certificate_of_an_unknown_client_is_selected_unless_it_looks_purchased(
+    host: Host, days: int, policy: str, reason: SkipReason | None
+) -> None:
+    host.write({"etc/ssl/a.pem": leaf(names=("a.test",), days=days, policy=policy) + CA})
+    host.add_site("a.test", "ROOT/etc/ssl/a.pem")
+    assert [candidate.reason for candidate in host.list_candidates()] == [reason]
+
+
+@pytest.mark.parametrize("reason", ["hook", "script"])
+def test_candidate_that_release_0_5_0_has_stored_is_readable(reason: str) -> None:
+    stored = f'{{"names": ["a.test"], "users": [], "reason": "{reason}"}}'
+    assert msgspec.json.decode(stored, type=Candidate).names == ["a.test"]
 
 
 @pytest.mark.parametrize(
@@ -135,7 +158,7 @@ def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: d
     host.write(files)
     (candidate,) = host.list_candidates()
     (hook,) = candidate.hooks
-    assert (candidate.reason, candidate.targets) == (SkipReason.HOOK, [])
+    assert (candidate.reason, candidate.targets) == (None, [])
     assert "push" in hook
     assert "secret" not in hook
     assert hook in "".join(renewals.describe_planned_stop(candidate.renewals))
