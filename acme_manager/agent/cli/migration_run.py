@@ -1,4 +1,4 @@
-"""The steps of a confirmed migration: add routes, order, install, switch the sites, and stop the old client.
+"""The steps of a confirmed migration: add routes, order, install, and switch the sites and services.
 
 Each step handles all pending certificates at once, and can be repeated after an interruption. The plans, transactions
 and undo records are those of the install command for one certificate.
@@ -98,7 +98,7 @@ class MigrationRun:
         with defer_interruption() as interruption:
             self._start_agent()
             self._routes.remove_abandoned(interruption)
-            print_lines(stop_renewals(self._places, _list_renewals(migration.pending)))
+            print_lines(stop_renewals(self._places, migration.list_port_80_conflicts(migration.pending)))
 
     def _order(self) -> None:
         migration = self._migration

@@ -26,6 +26,7 @@ from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMet
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
 from acme_manager.agent.setup.enroller import UnfinishedSetup
 from acme_manager.agent.setup.inventory import renewals
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.new_host import EnrolledEntry
 from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -53,7 +54,7 @@ class InstallPlan:
     certificate_files: Sequence[str] = ()  # that the target reads directly
     reloaded_web_server: str = ""
     web_server_files: Sequence[Path] = ()  # that are edited
-    switches_local_service: bool = False  # with a verification, so that another ACME client can stop
+    switches_local_service: bool = False  # with a verification, so that another client's certificate is replaced
 
 
 def run_install_command(session: SetupSession, prompter: SettingPrompter, make_plan: Callable[[], InstallPlan]) -> int:
@@ -62,9 +63,9 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
     with session.reporting_errors():
         plan = make_plan()
         names = plan.setup.enrollment.names
-        superseded = renewals.find_superseded_certificates(places, names) if plan.switches_local_service else ()
-        record = _build_plan_record(plan, places, renewals.list_renewal_files(superseded))
-        print_lines([*plan.summary, *renewals.describe_planned_stop(superseded, keeps_hooks=True)])
+        replaced = renewals.find_replaced_certificates(HostSurvey(places), names) if plan.switches_local_service else ()
+        record = _build_plan_record(plan, places, renewals.list_renewal_files(replaced))
+        print_lines(plan.summary)
         address_change = session.plan_address_change()
         if address_change:
             print_lines(address_change.describe())
@@ -95,7 +96,7 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
     print(*result.notes, f"\n{headline}", *result.lines, sep="\n")
     if not result.is_complete:
         return EXIT_NOT_SERVED
-    print_lines(renewals.stop_renewals(places, superseded, keeps_hooks=True))
+    print_lines(renewals.advise_stopping(replaced))
     places.unfinished_setup.unlink()
     return 0
 

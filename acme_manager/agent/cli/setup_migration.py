@@ -22,7 +22,7 @@ from acme_manager.agent.cli.setup_session import (
 from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import take_inventory
-from acme_manager.agent.setup.inventory.renewals import update_remaining_jobs
+from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.proposal import (
     build_proposal,
@@ -94,7 +94,7 @@ def _propose(
         proposed = {key: replace(proposed[key], reason=None) for key in _list_expected_keys(migration, preview)}
     proposal = build_proposal(proposed, inventory, uses_port_80=migration.may_use_port_80)
     print(f"\nThis host proposes these certificates from the issuer {preview.issuer}, with the owner {preview.owner}:")
-    print_lines(describe_proposal(proposal))
+    print_lines(describe_proposal(proposal, proposed))
     if flags.dry_run:
         return preview
     # Whoever gives the names in advance has not seen these consequences.
@@ -163,8 +163,6 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
         if migration.pending:
             MigrationRun(client.host, migration, client).run()
         migrated = [certificate for certificate in certificates if certificate.outcome is SwitchOutcome.MIGRATED]
-        for certificate in migrated:
-            certificate.detail = update_remaining_jobs(certificate.detail, certificate.candidate.renewals)
         print(f"\nMigrated certificates: {len(migrated)} of {len(certificates)}")
         print_lines(map(_describe_result, certificates))
         client.report(certificates)
@@ -180,6 +178,7 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
         print("The migrated certificates renew automatically." if places.has_systemd_service else NO_SERVICE_NOTICE)
         if status.lacks_heartbeat:
             print(_HEARTBEAT_ADVICE)
+        print_lines(advise_stopping(renewal for certificate in migrated for renewal in certificate.candidate.renewals))
     if not migration.is_finished:
         print(f"Follow the advice above. Then finish the migration with `{RETRY_COMMAND}`.")
     print(_UNDO_ADVICE)

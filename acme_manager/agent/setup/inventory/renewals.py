@@ -12,28 +12,22 @@ from pathlib import Path
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, ClientCertificate
-from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES
 from acme_manager.agent.setup.inventory.survey import SEARCH_INCOMPLETE, HostSurvey
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 
-_REMAINING_JOB_PREFIX = "To stop the renewals of"
 
+def find_replaced_certificates(survey: HostSurvey, names: Collection[str]) -> Sequence[ClientCertificate]:
+    """Return the renewed certificates of other clients that have one of the names of the agent's certificates.
 
-def find_superseded_certificates(places: AgentInstallation, names: Collection[str]) -> Sequence[ClientCertificate]:
-    """Return the renewed certificates of other clients that a new certificate for these names may replace.
-
-    A certificate without a known user counts only if the new certificate has all its names.
+    One name is enough, because a migration can drop names.
     """
-    survey = HostSurvey(places)
-    superseded = []
-    for certificate in survey.client_certificates:
-        shared_names = [name for name in certificate.names if is_name_covered(names, name)]
-        shared_names += [name for name in names if is_name_covered(certificate.names, name)]
-        has_all_names = set(certificate.names) <= set(names)
-        if has_all_names or (shared_names and survey.select_references(certificate, survey.references)):
-            superseded.append(certificate)
-    return [certificate for certificate in superseded if certificate.is_renewed]
+    return [
+        certificate
+        for certificate in survey.client_certificates
+        if certificate.is_renewed and any(is_name_covered(names, name) for name in certificate.names)
+    ]
 
 
 def list_port_80_certificates(places: AgentInstallation) -> Sequence[ClientCertificate]:
@@ -47,39 +41,36 @@ def list_renewal_files(certificates: Iterable[ClientCertificate]) -> Sequence[st
     return [certificate.renewal_file or certificate.file for certificate in certificates if certificate.is_renewed]
 
 
-def describe_planned_stop(certificates: Sequence[ClientCertificate], *, keeps_hooks: bool = False) -> Sequence[str]:
-    """Return the part of a confirmation that says which renewals and hooks will stop."""
-    lines = [
-        line for certificate in certificates for line in describe_stopping_renewal(certificate, keeps_hooks=keeps_hooks)
-    ]
-    if not lines:
-        return []
-    searched = (
-        f"Searched for users of the files: {', '.join(SEARCHED_PLACES)}. Copies on other machines can't be found."
-    )
-    return ["\nRenewals by other ACME clients:", *lines, searched]
-
-
-def describe_stopping_renewal(certificate: ClientCertificate, *, keeps_hooks: bool = False) -> Iterator[str]:
-    """Yield what will become of one certificate's renewals and hooks."""
-    if not certificate.is_renewed:
+def describe_stopping_renewal(certificate: ClientCertificate) -> Iterator[str]:
+    """Yield the part of a proposal that asks to stop a renewal. Only a client that listens on port 80 has to stop."""
+    if not (certificate.is_renewed and certificate.needs_port_80):
         return
-    if certificate.client != CERTBOT:
-        yield f"  {certificate} is renewed until you change {_describe_jobs(certificate)}."
-    elif keeps_hooks and certificate.hooks:
-        yield f"  {certificate} will still be renewed, because of its hooks."
+    conflict = f"{certificate.client} listens on port 80 itself. If a web server or the agent's relay needs that port"
+    if certificate.client == CERTBOT:
+        yield f"{conflict}, {certificate} will no longer be renewed, once nothing serves or reads its files."
     else:
-        yield f"  {certificate} will no longer be renewed, once no service reads its files."
-    yield from (f"    Runs only with these renewals: {hook}" for hook in certificate.hooks)
+        yield f"{conflict}, you have to stop the renewals of {certificate}."
+    yield from (f"Runs only with these renewals: {hook}" for hook in certificate.hooks)
 
 
-def stop_renewals(
-    places: AgentInstallation, certificates: Sequence[ClientCertificate], *, keeps_hooks: bool = False
-) -> Sequence[str]:
-    """Stop certbot's renewal of each certificate that no service reads any more, and return what the user must know.
+def describe_continuing_renewal(certificate: ClientCertificate) -> Iterator[str]:
+    """Yield the hooks that a client keeps running after a migration."""
+    if certificate.is_renewed and not certificate.needs_port_80:
+        yield from (f"{certificate.client} keeps renewing, and keeps running: {hook}" for hook in certificate.hooks)
 
-    With `keeps_hooks`, a certificate with a hook stays with its client, because nobody has chosen to lose the hook.
-    """
+
+def advise_stopping(certificates: Iterable[ClientCertificate]) -> Iterator[str]:
+    """Yield the advice for the replaced certificates whose clients still renew them now."""
+    clients = sorted({certificate.client for certificate in certificates if _is_still_renewed(certificate)})
+    if clients:
+        yield (
+            f"The old certificates are still renewed by {' and '.join(clients)}, with their hooks. Once nothing needs "
+            f"the old files, stop those renewals with `{STOP_OLD_CLIENT_COMMAND}`."
+        )
+
+
+def stop_renewals(places: AgentInstallation, certificates: Sequence[ClientCertificate]) -> Sequence[str]:
+    """Stop certbot's renewal of each certificate that no service reads any more, and return what the user must know."""
     if not certificates:
         return []
     survey = HostSurvey(places)
@@ -87,7 +78,7 @@ def stop_renewals(
     lines = list[str]()
     for certificate in survey.client_certificates:
         if certificate.file in files and certificate.is_renewed:
-            lines += _stop_renewal(survey, certificate, keeps_hooks=keeps_hooks)
+            lines += _stop_renewal(survey, certificate)
             leftovers = survey.list_users(survey.select_references(certificate, survey.leftovers))
             lines += [
                 f"  {user.location} still names the old files, but no site includes that file. Change its paths "
@@ -95,19 +86,6 @@ def stop_renewals(
                 for user in leftovers
             ]
     return lines
-
-
-def update_remaining_jobs(result: str, certificates: Iterable[ClientCertificate]) -> str:
-    """Return a result's text with an instruction for each renewal that only the user can stop.
-
-    `acme.sh --remove` renames the renewal file. lego has no such file, and its job may be unknown, so its line stays.
-    """
-    lines = [line for line in result.splitlines() if not line.startswith(_REMAINING_JOB_PREFIX)]
-    for certificate in certificates:
-        is_removed = not Path(certificate.renewal_file or certificate.file).exists()
-        if certificate.is_renewed and certificate.client != CERTBOT and not is_removed:
-            lines.append(f"{_REMAINING_JOB_PREFIX} {certificate}, {_format_stop_instruction(certificate)}")
-    return "\n".join(lines)
 
 
 def describe_planned_resumption(renewal_files: Sequence[str]) -> Iterator[str]:
@@ -140,11 +118,17 @@ def resume_renewals(renewal_files: Iterable[str]) -> Sequence[str]:
     return lines
 
 
+def _is_still_renewed(certificate: ClientCertificate) -> bool:
+    """`acme.sh --remove` renames the renewal file. lego has no such file."""
+    file = Path(certificate.renewal_file or certificate.file)
+    return file.exists() and not _is_stopped_certbot_renewal(file)
+
+
 def _is_stopped_certbot_renewal(file: Path) -> bool:
     return file.match("renewal/*.conf") and not certbot.is_autorenew_enabled(file)
 
 
-def _stop_renewal(survey: HostSurvey, certificate: ClientCertificate, *, keeps_hooks: bool) -> Sequence[str]:
+def _stop_renewal(survey: HostSurvey, certificate: ClientCertificate) -> Sequence[str]:
     still_renews = f"{certificate.client} still renews its certificate {certificate.name}"
     instruction = _format_stop_instruction(certificate)
     hooks = [f"  Runs only with these renewals: {hook}" for hook in certificate.hooks]
@@ -163,8 +147,6 @@ def _stop_renewal(survey: HostSurvey, certificate: ClientCertificate, *, keeps_h
             *hooks,
             f"  To stop the renewals, {instruction}",
         ]
-    if keeps_hooks and hooks:
-        return [f"{still_renews}, because of its hooks.", *hooks, f"  Once nothing needs the hooks, {instruction}"]
     try:
         certbot.set_autorenew(Path(certificate.renewal_file), enabled=False)
     except (OSError, AcmeManagerError) as error:

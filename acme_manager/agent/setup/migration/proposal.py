@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import HostInventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser, SkipReason
-from acme_manager.agent.setup.inventory.renewals import describe_stopping_renewal
+from acme_manager.agent.setup.inventory.renewals import describe_continuing_renewal, describe_stopping_renewal
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers, get_web_server_name
 from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, HostProposal, ProposedCertificate
 
@@ -103,13 +103,15 @@ def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
         yield f"Not proposed, because no service was found to use the files: {', '.join(unused)}."
 
 
-def describe_proposal(proposal: HostProposal) -> Iterator[str]:
+def describe_proposal(proposal: HostProposal, candidates: Mapping[str, Candidate]) -> Iterator[str]:
     """Yield the proposal's lines for the host's terminal."""
     for certificate in proposal.certificates:
         yield f"  {', '.join(certificate.names)}"
         yield f"    Used by: {', '.join(certificate.used_by) or 'no service that was found'}"
         if certificate.unselected_reason:
             yield f"    Not selected by default: {certificate.unselected_reason}"
+        for renewal in candidates[certificate.key].renewals:
+            yield from (f"    {line}" for line in describe_continuing_renewal(renewal))
         if certificate.stops:
             yield "\n      ".join(["    If selected:", *certificate.stops])
     yield f"Searched for users of the current files: {', '.join(proposal.searched)}."

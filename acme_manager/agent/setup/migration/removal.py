@@ -56,7 +56,7 @@ def reclaim_from_old_clients(
             routes = MigrationRoutes(migration.create_enroller(places), migration)
             if certificate.route_names:
                 lines += routes.add([certificate], interruption)
-            lines += stop_renewals(places, certificate.candidate.renewals)
+            lines += stop_renewals(places, migration.list_port_80_conflicts([certificate]))
             renewal_obstacle = routes.release_port_80() or certificate.detail
             if renewal_obstacle:
                 certificate.fail(renewal_obstacle)

@@ -13,7 +13,7 @@ import msgspec
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.setup.agent_files import AgentInstallation, close_interrupted_records
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import write_text_atomically
 from acme_manager.domain.hosts.migration import MigrationStatus, SelectedCertificate, SwitchOutcome
@@ -80,6 +80,14 @@ class Migration(msgspec.Struct, kw_only=True):
     def pending(self) -> Sequence[MigratedCertificate]:
         """The certificates that take part in the next step."""
         return [certificate for certificate in self.certificates.values() if certificate.outcome is None]
+
+    def list_port_80_conflicts(self, certificates: Sequence[MigratedCertificate]) -> Sequence[ClientCertificate]:
+        """Return the old certificates whose client needs port 80, if a web server or the relay listens there."""
+        has_relay = any(certificate.uses_port_80 for certificate in self.certificates.values())
+        if self.may_use_port_80 and not has_relay:
+            return []
+        renewals = (renewal for certificate in certificates for renewal in certificate.candidate.renewals)
+        return [renewal for renewal in renewals if renewal.needs_port_80]
 
     def update(self, status: MigrationStatus) -> None:
         """Take over the selection and the state of the orders from the server."""

@@ -153,8 +153,7 @@ class MigratingHost:
         assert list_routed_names(nginx.WEB_SERVER) == set(names)
         assert self.list_sockets() == (["LOOPBACK"] if names else [])
         assert {name for name, outcome in self.server.results.items() if outcome == "migrated"} == set(names)
-        lineages = {folder.name for folder in self.root.glob("etc/letsencrypt/live/*")}
-        assert self.list_stopped_renewals() == lineages.intersection(names)
+        assert not self.list_stopped_renewals()
 
     def _record(self, event: str) -> None:
         self.events.append(event)

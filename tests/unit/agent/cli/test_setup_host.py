@@ -118,15 +118,14 @@ def test_summary_says_who_renews_the_certificate(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("hook", ["", "renew_hook = /bin/copy-to-nas\n"])
-def test_replacing_a_certificate_of_certbot_stops_its_renewal_unless_it_has_a_hook(
-    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hook: str
+def test_replacing_a_certificate_of_certbot_leaves_its_renewal_running(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     live = tmp_path / "etc/letsencrypt/live"
     renewal = live.with_name("renewal")
     renewal.mkdir(parents=True)
     for lineage, name in (("a.test-0001", "a.test"), ("b.test", "b.test")):
-        (renewal / f"{lineage}.conf").write_text(f"[renewalparams]\n{hook}")
+        (renewal / f"{lineage}.conf").write_text("[renewalparams]\n")
         write_certificate(live / lineage / "fullchain.pem", "RSA", [name])
     block = (
         "server {{\n listen 443 ssl; # managed by Certbot\n server_name {0};\n"
@@ -141,14 +140,13 @@ def test_replacing_a_certificate_of_certbot_stops_its_renewal_unless_it_has_a_ho
     assert code == 0, output
     assert "clients that support only RSA can no longer connect" in output
     assert "certbot delete" not in output
-    assert ("/bin/copy-to-nas" in output) == bool(hook)
-    stopped = [file.stem for file in renewal.iterdir() if "autorenew = False" in file.read_text()]
-    assert stopped == ([] if hook else ["a.test-0001"])
+    assert "setup --stop-old-client" in output
+    assert {file.read_text() for file in renewal.iterdir()} == {"[renewalparams]\n"}
     assert nginx_site.read_text().endswith(other_site)
     assert "Certbot" not in nginx_site.read_text().removesuffix(other_site)
 
     assert setup("--undo", "--yes", "--force")[0] == 0
-    assert {file.read_text() for file in renewal.iterdir()} == {f"[renewalparams]\n{hook}"}
+    assert {file.read_text() for file in renewal.iterdir()} == {"[renewalparams]\n"}
 
 
 @pytest.mark.exhaustive

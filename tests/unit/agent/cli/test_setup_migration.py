@@ -182,6 +182,7 @@ def test_dry_run_shows_the_edits_and_submits_nothing(host):
 
 @pytest.mark.exhaustive
 def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
+    host.add_lineage("b.test", authenticator="standalone")
     host.server.status = replace(host.server.status, given_names=(("b.test",),))
     assert (host.migrate(), "add --yes" in host.output) == (1, True)
     host.add_site("shop.test", "alias.test")
@@ -204,7 +205,7 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     assert host.migrate() == 3
     assert "postconf -e" in host.output
     assert "need a manual step, which the command will print: postfix" in host.output
-    assert (host.server.results["b.test"], host.list_stopped_renewals()) == ("manual_step", {"a.test"})
+    assert (host.server.results["b.test"], host.list_stopped_renewals()) == ("manual_step", set())
 
     host.unrouted = {"b.test": "status 403"}
     assert (host.setup("--retry"), host.server.results["b.test"]) == (3, "manual_step"), "nginx needs the certificate"
@@ -279,11 +280,31 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
 @pytest.mark.exhaustive
 def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     write(host.root, {"etc/cron.d/copy": f"@daily root rsync -L {host.root}/etc/letsencrypt/live/b.test/ nas:\n"})
-    assert (host.migrate(), host.list_stopped_renewals()) == (0, {"a.test"})
+    assert (host.migrate(), host.list_stopped_renewals()) == (0, set())
     assert host.output.count("Not selected by default") == 1, "only the site without a certificate"
     assert "exports" not in host.places.config.read_text()
     host.setup("--undo", "--dry-run")
     assert "the migration of a.test, b.test" in host.output
+
+
+@pytest.mark.parametrize(
+    ("authenticator", "is_port_80_used", "is_stopped"),
+    [("nginx", True, False), ("standalone", True, True), ("standalone", False, False)],
+)
+def test_migration_stops_only_a_client_that_competes_for_port_80(
+    empty_host, authenticator, is_port_80_used, is_stopped
+):
+    host = empty_host
+    host.add_site("a.test", file=host.add_lineage("a.test", authenticator=f"{authenticator}\npost_hook = /bin/push"))
+    if not is_port_80_used:
+        host.http_server = None
+        host.server.reachable_names = {"a.test"}
+    assert host.migrate() == 0, host.output
+    assert bool(host.list_stopped_renewals()) == is_stopped
+    assert ("setup --stop-old-client" in host.output) != is_stopped
+    assert ("certbot keeps renewing, and keeps running: /bin/push" in host.output) == (authenticator == "nginx")
+    assert ("certbot listens on port 80 itself" in host.output) == (authenticator == "standalone")
+    assert (host.setup("--undo", "--yes"), host.list_stopped_renewals()) == (0, set())
 
 
 def test_proposal_names_the_file_of_a_site_without_tls(host):
@@ -300,9 +321,9 @@ def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     write(folder, {"a.test.conf": "Le_Domain='a.test'\n", "fullchain.cer": host.add_lineage("a.test").read_text()})
     shutil.rmtree(host.root / "etc/letsencrypt")
     host.add_site("a.test", file=folder / "fullchain.cer")
-    assert (host.migrate(), "To stop the renewals of acme.sh" in host.output) == (0, True)
+    assert (host.migrate(), "still renewed by acme.sh" in host.output) == (0, True)
     (folder / "a.test.conf").rename(folder / "a.test.conf.removed")
-    assert (host.migrate(), "To stop the renewals" in host.output) == (0, False)
+    assert (host.migrate(), "--stop-old-client" in host.output) == (0, False)
     assert host.setup("--undo", "--yes") == 0
     assert "run: mv " in host.output.splitlines()[-1]
 
@@ -392,7 +413,7 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     assert host.migrate() == 0
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
     text = host.sites.read_text()
-    assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, {"a.test"})
+    assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, set())
     assert "$host = b.test" not in text, "the route would take certbot's challenges"
     monkeypatch.setattr(HostAccess, "can_read", AsyncMock(side_effect=[False, True]))
     assert (host.setup("--undo", "--yes"), host.sites.read_text()) == (1, text)

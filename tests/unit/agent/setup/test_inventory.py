@@ -161,7 +161,7 @@ def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: d
     assert (candidate.reason, candidate.targets) == (None, [])
     assert "push" in hook
     assert "secret" not in hook
-    assert hook in "".join(renewals.describe_planned_stop(candidate.renewals))
+    assert hook in "".join(renewals.describe_continuing_renewal(candidate.renewals[0]))
 
 
 @pytest.mark.exhaustive
