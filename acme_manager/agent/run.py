@@ -490,7 +490,8 @@ class AgentRunner:
         folder = context.common.certificate_dir
         await self.renewed_token.renew_token_if_due(context.server_client)
         token_error = await trio.to_thread.run_sync(self.renewed_token.save, folder)
-        await trio.to_thread.run_sync(save_node_urls, folder, context.server_client)
+        server_client = context.server_client
+        await trio.to_thread.run_sync(save_node_urls, folder, server_client.configured_url, server_client.node_urls)
         topic = Topic.RENEWAL_WITHOUT_FOLDER if folder is None else Topic.RENEWAL_NOT_SAVED
         return [build_general_step(topic, token_error)] if token_error else []
 

@@ -76,7 +76,7 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
             print("Nothing was changed. You can run the same command again.", *plan.advice_if_declined, sep="\n")
             return 1
     if address_change:
-        address_change.apply(places)
+        address_change.apply(session.host)
     with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
         session.enroll()
         plan.setup.save(places)

@@ -19,8 +19,9 @@ from acme_manager.agent.cli.setup_session import (
     ask_for_server,
     build_agent_tls_flags,
 )
-from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.migration.client import MigrationClient
@@ -71,7 +72,7 @@ def migrate_host(
             return 0
         status = _wait_for_confirmation(client, status)
         if enrollment_token:
-            _correct_server_address(places, migration)
+            _correct_server_address(client.host)
         return _run_migration(client, status)
 
 
@@ -147,11 +148,11 @@ def _wait_for_confirmation(client: MigrationClient, status: MigrationStatus) -> 
     return status
 
 
-def _correct_server_address(places: AgentInstallation, migration: Migration) -> None:
-    change = plan_server_address_change(places, ServerAddress(migration.url, migration.pinned_key))
+def _correct_server_address(host: HostEnroller) -> None:
+    change = plan_server_address_change(host)
     if change:
         print_lines(change.describe())
-        change.apply(places)
+        change.apply(host)
 
 
 def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:

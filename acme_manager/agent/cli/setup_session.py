@@ -13,7 +13,7 @@ from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run import UNREACHABLE, AgentRunResult
-from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry
 from acme_manager.agent.setup.server_address import ServerAddressChange, plan_server_address_change
@@ -56,7 +56,7 @@ class SetupSession:
         """Return the correction of the server's address. A retry corrects nothing, because its address may be older."""
         if not self.enrollment_token:
             return None
-        return plan_server_address_change(self.host.places, ServerAddress(self.setup.url, self.setup.pinned_key))
+        return plan_server_address_change(self.host)
 
     def enroll(self) -> None:
         """Use up the enrollment token, and save the agent's connection settings. Raises AcmeManagerError."""
@@ -64,6 +64,8 @@ class SetupSession:
         token = host.submit_enrollment_token(self.enrollment_token, True).token if self.enrollment_token else ""
         if token or self.flags.client_cert_file:
             host.save_connection_settings(token)
+        else:
+            host.save_node_urls()
 
 
 def contact_server(places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags) -> SetupSession:

@@ -129,7 +129,10 @@ class ServerClient(FailoverClient):
         With `failure_reason`, the host only reports why it does not use the enrollment token.
         """
         body = {"code": code, "host": host, "trouble": failure_reason, "machine_id": read_machine_id()}
-        document = await self._send_write_request("POST", "/invitation/host", body, timeout=READ_TIMEOUT_SECONDS)
+        may_consume_token = bool(host) and not failure_reason
+        document = await self._send_write_request(
+            "POST", "/invitation/host", body, timeout=READ_TIMEOUT_SECONDS, is_idempotent=not may_consume_token
+        )
         return self._parse_response_document(_parse_host_enrollment, document)
 
     async def release_certificates(self, uids: Collection[str], host: str) -> None:
@@ -139,7 +142,10 @@ class ServerClient(FailoverClient):
 
     async def send_migration_request(self, path: str, params: object) -> MigrationStatus:
         """Send one of the messages of a host migration, and return the migration's status."""
-        document = await self._send_write_request("POST", f"/invitation/migration{path}", msgspec.to_builtins(params))
+        timeout = READ_TIMEOUT_SECONDS if path == "/status" else None  # a node may freeze during the long poll
+        document = await self._send_write_request(
+            "POST", f"/invitation/migration{path}", msgspec.to_builtins(params), timeout=timeout, is_idempotent=True
+        )
         return self._parse_response_document(lambda status: msgspec.convert(status, MigrationStatus), document)
 
     async def fetch_upgrade_script(self) -> str:

@@ -100,16 +100,17 @@ def build_connection_settings(flags: AgentFlags, environ: Mapping[str, str]) -> 
 
 
 def build_enrollment_connection_settings(
-    url: str, flags: AgentFlags, tokens: Sequence[str], environ: Mapping[str, str]
+    urls: tuple[str, ...], flags: AgentFlags, tokens: Sequence[str], environ: Mapping[str, str]
 ) -> ServerConnectionSettings:
     """Return the connection settings for `setup`, with the TLS settings in `flags`. Raises ConfigInvalid."""
     token, *fallback_tokens = tokens or ("",)
     return ServerConnectionSettings(
-        urls=_require_usable_proxy((url,), environ),
+        urls=_require_usable_proxy(urls, environ),
         token=token,
         fallback_tokens=tuple(fallback_tokens),
         tls=_get_tls_context(flags),
         environ=environ,
+        verifies_tls=not flags.tls_skip_verify,
         client_certificate_file=flags.client_cert_file,
         for_setup=True,
     )
@@ -370,23 +371,17 @@ def _derive_cipher_from_token(configured_token: str) -> AESGCM:
 
 def add_saved_node_urls(folder: Path | None, configured_urls: Sequence[str]) -> tuple[str, ...]:
     """Return the configured URLs, followed by the saved URLs of the cluster's nodes. This function blocks."""
-    return tuple(dict.fromkeys((*configured_urls, *_load_node_urls(folder, configured_urls[0]))))
+    return tuple(dict.fromkeys((*configured_urls, *load_node_urls(folder, configured_urls[0]))))
 
 
-def save_node_urls(folder: Path | None, server_client: ServerClient) -> None:
-    """Save the node URLs that the server announced, replacing the earlier list. This function blocks."""
-    if (
-        folder is None
-        or server_client.node_urls is None
-        or _load_node_urls(folder, server_client.configured_url) == server_client.node_urls
-    ):
+def save_node_urls(folder: Path | None, configured_url: str, node_urls: tuple[str, ...] | None) -> None:
+    """Save the node URLs that the server announced, if any, replacing the earlier list. This function blocks."""
+    if folder is None or node_urls is None or load_node_urls(folder, configured_url) == node_urls:
         return
     try:
         create_folder_with_parents(folder, None)
-        write_text_durably(
-            folder / NODES_FILE_NAME, json.dumps({"of": server_client.configured_url, "nodes": server_client.node_urls})
-        )
-        _log.info("saved the URLs of the cluster's nodes for failover", nodes=server_client.node_urls)
+        write_text_durably(folder / NODES_FILE_NAME, json.dumps({"of": configured_url, "nodes": node_urls}))
+        _log.info("saved the URLs of the cluster's nodes for failover", nodes=node_urls)
     except OSError as error:  # the next run tries again
         _log.warning(
             "the URLs of the cluster's nodes could not be saved for failover, the next run retries. If this repeats, "
@@ -395,10 +390,11 @@ def save_node_urls(folder: Path | None, server_client: ServerClient) -> None:
         )
 
 
-def _load_node_urls(folder: Path | None, configured_url: str) -> tuple[str, ...]:
-    """Return the saved node URLs; none if they were saved while another server URL was configured."""
+def load_node_urls(folder: Path | None, configured_url: str) -> tuple[str, ...]:
+    """Return the saved node URLs; none unless they were saved for this URL, or this URL is among them."""
     try:
         record = json.loads((folder / NODES_FILE_NAME).read_text()) if folder else {}
-        return tuple(map(readers.read_http_url, record["nodes"])) if record["of"] == configured_url else ()
+        node_urls = tuple(map(readers.read_http_url, record["nodes"]))
+        return node_urls if configured_url in (record["of"], *node_urls) else ()
     except (OSError, ValueError, LookupError, TypeError):
         return ()

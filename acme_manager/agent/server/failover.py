@@ -1,8 +1,8 @@
 """Sends the agent's requests, with retries, failover to other servers, and fallback tokens.
 
-A request is retried, and sent to other servers, only if that is safe: if it only reads, or if it did not reach a
-server. A request that may have reached a server is never repeated, because the CA would see two orders. The next run
-determines its outcome.
+A request is retried, and sent to other servers, only if that is safe: if it only reads, if it is idempotent, or
+if it did not reach a server. Any other request that may have reached a server is never repeated, because the CA would
+see two orders. The next run determines its outcome.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ _log = structlog.get_logger("agent.server.client")  # the released `caller` of t
 T = TypeVar("T")
 _FAILOVER_READ_TIMEOUT_SECONDS = 10.0  # applies while there is another server to try
 _RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
+_NODE_FAILURE_STATUSES = frozenset({502, 503, 504})
 _REQUEST_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
 _IN_PROGRESS_PROBLEMS = ("/problems/order-under-way", "/problems/operation-in-progress")
 _NO_LEADER_PROBLEMS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing was done
@@ -125,16 +126,23 @@ class FailoverClient:
         )
 
     async def _send_write_request(
-        self, method: str, path: str, body: Mapping[str, Any] | None = None, *, timeout: float | None = None
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        *,
+        timeout: float | None = None,
+        is_idempotent: bool = False,
     ) -> Any:
-        """Send a request that changes state. It is repeated only if it arrived during a leader change.
+        """Send a request that changes state, and repeat the request if it arrived during a leader change.
 
-        The new leader continues the work of the previous leader, and the repeated request joins that work.
+        The new leader continues the work of the previous leader, and the repeated request joins that work. An
+        idempotent request also goes to the next server if a server fails after receiving the request.
         """
         leader_change: _LeaderChangeInProgress | None = None
         for attempt in range(self._common.http_client_retry_max + 1):
             try:
-                return await self._send_write_request_once(method, path, body, timeout)
+                return await self._send_write_request_once(method, path, body, timeout, is_idempotent)
             except _LeaderChangeInProgress as error:
                 leader_change = error
             except ServerRejectedRequest as error:
@@ -147,11 +155,11 @@ class FailoverClient:
         raise leader_change
 
     async def _send_write_request_once(
-        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float | None
+        self, method: str, path: str, body: Mapping[str, Any] | None, timeout: float | None, is_idempotent: bool
     ) -> Any:
         """Send a request that changes state to the first server that can be reached."""
         last_error = ""
-        for _ in self._settings.urls:
+        for untried_servers in reversed(range(len(self._urls))):
             try:
                 response = await self._send_with_token_fallback(
                     method, path, body, timeout or self._common.certificate_timeout
@@ -159,7 +167,10 @@ class FailoverClient:
             except httpx.HTTPError as error:
                 last_error = describe_connection_error(self._urls[0], error, self._settings)
                 # With TLS 1.3, a client learns only after sending that the handshake has failed.
-                if isinstance(error, _REQUEST_NOT_SENT_ERRORS) or str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE:
+                is_unsent = (
+                    isinstance(error, _REQUEST_NOT_SENT_ERRORS) or str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE
+                )
+                if is_unsent or is_idempotent:
                     self.switch_to_next_server()
                     continue
                 raise ServerUnavailable(
@@ -180,6 +191,9 @@ class FailoverClient:
                 raise _LeaderChangeInProgress(
                     f"{method} {path}: {extract_error_message(response)}", parse_retry_after_header(response)
                 )
+            if is_idempotent and untried_servers and response.status_code in _NODE_FAILURE_STATUSES:
+                self.switch_to_next_server()
+                continue
             if response.is_error and is_key_rejection_problem(parse_problem_document(response)):
                 raise build_key_refused_error(response, str((body or {}).get("csr", "")))
             if response.status_code in _RETRYABLE_STATUSES:

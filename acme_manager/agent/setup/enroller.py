@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from http import HTTPStatus
 from typing import TypeVar
 
 import attrs
@@ -13,8 +14,18 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.server.client import ServerClient, open_server_client
+from acme_manager.agent.server.connection import PreferredServerSelector
+from acme_manager.agent.server.credentials import (
+    RenewedTokenStore,
+    add_saved_node_urls,
+    build_enrollment_connection_settings,
+    save_node_urls,
+)
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.new_host import (
     EnrolledEntry,
@@ -77,6 +88,14 @@ class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
         write_config_file_atomically(places.unfinished_setup, msgspec.json.encode(public))
 
 
+@attrs.define(eq=False)
+class ClusterNodes:
+    """What a command has learned about the server's nodes. The agent's saved list may have further nodes."""
+
+    announced_urls: tuple[str, ...] | None = None  # with the API's path; None until the server announces its nodes
+    selector: PreferredServerSelector = attrs.field(factory=PreferredServerSelector)
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostEnroller:
     """Enrolls this host at the server, and runs the agent to install its certificates."""
@@ -85,6 +104,7 @@ class HostEnroller:
     url: str
     tls: AgentFlags
     delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
+    nodes: ClusterNodes = attrs.field(factory=ClusterNodes)
 
     @classmethod
     def for_enrolled_host(cls, places: AgentInstallation) -> HostEnroller:
@@ -93,6 +113,38 @@ class HostEnroller:
         flags = _read_agent_flags(places, environ)
         urls = environ.get("ACME_MANAGER_URL", DEFAULT_URL) if flags.manager_url == DEFAULT_URL else flags.manager_url
         return cls(places=places, url=urls.partition(",")[0].rstrip("/").removesuffix(API_PATH), tls=flags)
+
+    def list_server_urls(self) -> tuple[str, ...]:
+        """Return the API's URL in the command, followed by those of the other nodes. Raises ConfigInvalid."""
+        api_url = self.url + API_PATH
+        if self.tls.tls_skip_verify:
+            return (api_url,)
+        return add_saved_node_urls(self.places.get_certificate_dir(), (api_url, *(self.nodes.announced_urls or ())))
+
+    @asynccontextmanager
+    async def open_server_client(self, token: str = "") -> AsyncIterator[ServerClient]:
+        """Open a client for all nodes that needs no configuration. Raises NotAuthenticated if the token is refused."""
+        tokens = RenewedTokenStore().list_tokens(self.places.get_certificate_dir(), token) if token else ()
+        settings = build_enrollment_connection_settings(self.list_server_urls(), self.tls, tokens, os.environ)
+        async with open_server_client(settings, CommonSection(), self.nodes.selector) as server_client:
+            try:
+                yield server_client
+            except ServerRejectedRequest as error:
+                if error.status != HTTPStatus.UNAUTHORIZED:
+                    raise
+                raise NotAuthenticated(str(error)) from error
+            finally:
+                if server_client.node_urls is not None:
+                    self.nodes.announced_urls = server_client.node_urls
+
+    def send(self, request: Callable[[ServerClient], Awaitable[_Response]], token: str = "") -> _Response:
+        """Call `request` with a client from `open_server_client`. Raises AcmeManagerError."""
+
+        async def send_request() -> _Response:
+            async with self.open_server_client(token) as server_client:
+                return await request(server_client)
+
+        return trio.run(send_request)
 
     async def fetch_installed_enrollments(self) -> Mapping[str, HostEnrollment]:
         """Return, by identity, what an install command would grant for each of this host's certificates.
@@ -125,25 +177,23 @@ class HostEnroller:
 
         Raises Conflict if this host is enrolled at another server.
         """
-        submit = partial(
-            submit_enrollment_token, self.url, self.tls, enrollment_token, redeem=consume, setup_error=error_message
-        )
+        submit = partial(submit_enrollment_token, code=enrollment_token, redeem=consume, setup_error=error_message)
         return self.send_with_api_token(submit)
 
-    def send_with_api_token(self, submit: Callable[..., Awaitable[_Response]]) -> _Response:
-        """Call `submit` with the host's API token and certificate folder, or without them if the host was removed.
+    def send_with_api_token(self, request: Callable[[ServerClient], Awaitable[_Response]]) -> _Response:
+        """Send a request with the host's API token, or without a token if the host was removed.
 
         Raises Conflict if this host is enrolled at another server.
         """
         try:
-            return trio.run(submit, self.places.read_existing_api_token(), self.places.get_certificate_dir())
+            return self.send(request, self.places.read_existing_api_token())
         except NotAuthenticated as error:
             if not self.places.is_configured_for_server(self.url):
                 raise Conflict(
                     f"this host already has an agent, and {self.url} rejects its token ({error}). If that agent is no "
                     f"longer needed, run `rm {self.places.config} {self.places.token}`, then the install command again"
                 ) from None
-        return trio.run(submit)  # the host was removed on the server, and enrolls again
+        return self.send(request)  # the host was removed on the server, and enrolls again
 
     def refresh_enrollment(self, enrollment: HostEnrollment) -> HostEnrollment:
         """Return an earlier enrollment with the certificate as it is now. Raises AcmeManagerError."""
@@ -151,16 +201,22 @@ class HostEnroller:
 
     def list_readable_certificates(self) -> Sequence[Certificate]:
         """Return the certificates that this host's API token can read. Raises AcmeManagerError."""
-        token = self.places.read_existing_api_token()
-        return trio.run(fetch_readable_certificates, self.url, self.tls, token, self.places.get_certificate_dir())
+        return self.send(fetch_readable_certificates, self.places.read_existing_api_token())
 
     def save_connection_settings(self, new_token: str) -> None:
         """Have the agent connect as this command does. Without `new_token`, the agent keeps its token and server."""
         if new_token:
             self.places.write_server_connection_settings(self.url, self.tls.tls_pinned_key, new_token, os.environ)
+        self.save_node_urls()
         client_files = (self.tls.client_cert_file, self.tls.client_key_file)
         if self.tls.client_cert_file and client_files != self.places.read_client_certificate_paths():
             self.places.write_client_certificate_flags(*client_files)
+
+    def save_node_urls(self) -> None:
+        """Give the agent the announced nodes, which its first run needs if the node at its URL is down."""
+        address = self.places.read_server_address()
+        if address and address.url + API_PATH in self.list_server_urls():
+            save_node_urls(self.places.get_certificate_dir(), address.url + API_PATH, self.nodes.announced_urls)
 
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
@@ -180,7 +236,8 @@ class HostEnroller:
         """Return a runner with the flags and variables of the agent's service."""
         environ = dict(os.environ)
         flags = _read_agent_flags(self.places, environ)
-        return AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
+        runner = AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
+        return attrs.evolve(runner, server_selector=self.nodes.selector)
 
 
 def _read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> AgentFlags:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import httpx
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.server.client import HostEnrollment, ServerClient, open_server_client
-from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
+from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.setup.enrolled_entry import EnrolledEntry, choose_enrolled_entry
@@ -21,7 +17,7 @@ from acme_manager.agent.verification.evidence import NO_EVIDENCE
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
-from acme_manager.common.errors import Conflict, NotAuthenticated
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
@@ -34,7 +30,6 @@ __all__ = [
     "fetch_readable_certificates",
     "list_listening_addresses",
     "list_running_config_files",
-    "open_setup_client",
     "record_left_out_names",
     "refresh_enrollment",
     "submit_enrollment_token",
@@ -42,49 +37,28 @@ __all__ = [
 
 
 async def submit_enrollment_token(
-    url: str, tls: AgentFlags, code: str, token: str = "", folder: Path | None = None, *, redeem: bool, setup_error: str
+    server_client: ServerClient, code: str, *, redeem: bool, setup_error: str
 ) -> HostEnrollment:
     """Return what an enrollment token grants. With `redeem`, this host uses it up, or reports `setup_error`.
 
-    `token` is an API token that this host already has, and `folder` is where its agent keeps certificates. Raises the
-    server's error if it refuses the enrollment token, and NotAuthenticated if it refuses the API token.
+    Raises the server's error if it refuses the enrollment token, or the API token that this host already has.
     """
-    async with open_setup_client(url, tls, token, folder) as server_client:
-        enrollment = await server_client.send_enrollment_request(
-            code, get_reported_host_name() if redeem else "", setup_error
-        )
-        if redeem or not token:
-            return enrollment
-        return replace(enrollment, readable_certificates=await _list_readable_certificates(server_client))
+    enrollment = await server_client.send_enrollment_request(
+        code, get_reported_host_name() if redeem else "", setup_error
+    )
+    if redeem or not any(server_client.tokens):
+        return enrollment
+    return replace(enrollment, readable_certificates=await fetch_readable_certificates(server_client))
 
 
-@asynccontextmanager
-async def open_setup_client(url: str, tls: AgentFlags, token: str, folder: Path | None) -> AsyncIterator[ServerClient]:
-    """Open a client that needs no configuration of the agent. Raises NotAuthenticated if the token is refused."""
-    tokens = RenewedTokenStore().list_tokens(folder, token) if token else ()
-    access = build_enrollment_connection_settings(f"{url}/api/v1", tls, tokens, os.environ)
-    async with open_server_client(access, CommonSection()) as server_client:
-        try:
-            yield server_client
-        except ServerRejectedRequest as error:
-            if error.status != httpx.codes.UNAUTHORIZED:
-                raise
-            raise NotAuthenticated(str(error)) from error
-
-
-async def _list_readable_certificates(server_client: ServerClient) -> Sequence[Certificate]:
+async def fetch_readable_certificates(server_client: ServerClient) -> Sequence[Certificate]:
+    """Return the certificates that the client's API token can read. Raises AcmeManagerError."""
     try:
         return await server_client.list_certificates()
     except ServerRejectedRequest as error:
         if error.status != httpx.codes.FORBIDDEN:
             raise
         return ()  # the enrollment explains which token the host needs
-
-
-async def fetch_readable_certificates(url: str, tls: AgentFlags, token: str, folder: Path) -> Sequence[Certificate]:
-    """Return the certificates that an API token can read. Raises AcmeManagerError."""
-    async with open_setup_client(url, tls, token, folder) as server_client:
-        return await _list_readable_certificates(server_client)
 
 
 def refresh_enrollment(enrollment: HostEnrollment, readable: Sequence[Certificate]) -> HostEnrollment:

@@ -6,7 +6,9 @@ from collections.abc import Iterator
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import AgentInstallation, ServerAddress, list_undoable_setups
+from acme_manager.agent.setup.agent_files import ServerAddress, list_undoable_setups
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.common.portable.server_url import API_PATH
 
 _NO_PIN = "none (the system's CAs verify the server)"
 
@@ -26,19 +28,26 @@ class ServerAddressChange:
         if self.old.pinned_key != self.new.pinned_key:
             yield f"  Pinned key: {self.old.pinned_key or _NO_PIN} -> {self.new.pinned_key or _NO_PIN}"
 
-    def apply(self, places: AgentInstallation) -> None:
+    def apply(self, host: HostEnroller) -> None:
         """Write the new address, also to the undo records, so that no undo disconnects the agent. Raises OSError."""
+        places = host.places
         installations = [places]
         for setup in list_undoable_setups(places.undo_records):
             installations += setup.list_saved_installations(places)
         for installation in installations:
             if installation.read_server_address() == self.old:
                 installation.write_server_address(self.new)
+        host.save_node_urls()
 
 
-def plan_server_address_change(places: AgentInstallation, new: ServerAddress) -> ServerAddressChange | None:
-    """Return the correction; None if the address is unchanged, or no install command wrote it. Raises Conflict."""
+def plan_server_address_change(host: HostEnroller) -> ServerAddressChange | None:
+    """Return the correction; None if the agent's address is right, or no install command wrote it. Raises Conflict."""
+    places = host.places
     old = places.read_server_address()
+    new = ServerAddress(host.url, host.tls.tls_pinned_key)
     if old is None or old == new or not places.token.exists():  # a new host has the package's example URL
+        return None
+    are_nodes_of_one_cluster = {old.url + API_PATH, new.url + API_PATH}.issubset(host.nodes.announced_urls or ())
+    if are_nodes_of_one_cluster and old.pinned_key == new.pinned_key:
         return None
     return ServerAddressChange(old=old, new=new)

@@ -42,21 +42,22 @@ from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import *
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import find_http_web_server, plan_routes
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.transaction.apply import Interruption, TrustStore, WebServerTransaction
 
 places = AgentInstallation(Path("/"))
 address = places.read_server_address()
-connection = (address.url, AgentFlags(tls_pinned_key=address.pinned_key))
+host = HostEnroller(places=places, url=address.url, tls=AgentFlags(tls_pinned_key=address.pinned_key))
 names = ["mail.example.test"]
 
 assert find_http_web_server() is None
 for socket in (RelaySocket.PUBLIC, RelaySocket.PUBLIC, RelaySocket.LOOPBACK):
-    enable_relay(places, socket, *connection)
+    enable_relay(host, socket)
     assert not (failures := find_unrouted_names(names)), failures
 disable_relay(places, RelaySocket.PUBLIC)
 
 subprocess.run(["systemctl", "start", "apache2"], check=True)
-assert "uses port 80" in explain_unavailable_relay(places, RelaySocket.PUBLIC, connection[1])
+assert "uses port 80" in explain_unavailable_relay(places, RelaySocket.PUBLIC, host.tls)
 server = find_http_web_server()
 change = plan_routes(server, add=names)
 WebServerTransaction(server=server, change=change, trust=TrustStore(()), interruption=Interruption()).run()

@@ -85,6 +85,7 @@ class Server:
     retired_roots: tuple[RetiredRoot, ...] = ()
     intermediates: str | None = None
     renewal_due: bool = False
+    configured_url: str = ""
     node_urls: None = None
     list_version: str = ""
     ahead: timedelta = timedelta()  # the CA's clock

@@ -12,15 +12,14 @@ import attrs
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.relay.publishing import derive_relay_settings, write_relay_settings
 from acme_manager.agent.relay.settings import SETTINGS_FILE
-from acme_manager.agent.server.credentials import add_saved_node_urls
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, HTTP_PORT
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
-from acme_manager.common.portable.server_url import API_PATH
 
 RELAY_SERVICE = "acme-manager-client-relay"
 
@@ -58,14 +57,15 @@ def explain_unavailable_relay(places: AgentInstallation, socket: RelaySocket, tl
     return ""
 
 
-def enable_relay(places: AgentInstallation, socket: RelaySocket, url: str, tls: AgentFlags) -> None:
-    """Have the relay listen, now and after a reboot, for the server at a URL. Raises AcmeManagerError and OSError."""
-    obstacle = explain_unavailable_relay(places, socket, tls)
+def enable_relay(host: HostEnroller, socket: RelaySocket) -> None:
+    """Have the relay listen, now and after a reboot, for all known nodes. Raises AcmeManagerError and OSError."""
+    places = host.places
+    obstacle = explain_unavailable_relay(places, socket, host.tls)
     if obstacle:
         raise Conflict(obstacle)
     drop_in = plan_sandbox_drop_in(places, SETTINGS_FILE.parent)
-    urls = add_saved_node_urls(places.get_certificate_dir(), [url + API_PATH])
-    settings = derive_relay_settings(attrs.evolve(tls, config_path=str(places.config)), urls, os.environ)
+    flags = attrs.evolve(host.tls, config_path=str(places.config))
+    settings = derive_relay_settings(flags, host.list_server_urls(), os.environ)
     folder = _get_settings_folder(places)
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o755)

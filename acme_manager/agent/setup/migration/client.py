@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from http import HTTPStatus
-from pathlib import Path
 
 import attrs
 import trio
 
+from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
-from acme_manager.agent.setup.new_host import open_setup_client
 from acme_manager.domain.hosts.migration import (
     MAX_MIGRATION_TEXT_CHARACTERS,
     MAX_MIGRATION_WAIT_SECONDS,
@@ -46,7 +45,7 @@ class MigrationClient:
 
     def preview(self, enrollment_token: str) -> MigrationStatus:
         """Return what an enrollment token is for, without using it."""
-        return self.host.send_with_api_token(partial(self._send, "", ProposalParams(code=enrollment_token)))
+        return self.host.send_with_api_token(partial(self._send_with_client, "", ProposalParams(code=enrollment_token)))
 
     def propose(self, enrollment_token: str, proposal: HostProposal) -> MigrationStatus:
         """Submit the proposal, which uses up the enrollment token."""
@@ -57,7 +56,7 @@ class MigrationClient:
             machine_id=read_machine_id(),
             proposal=proposal,
         )
-        return self.host.send_with_api_token(partial(self._send, "", params))
+        return self.host.send_with_api_token(partial(self._send_with_client, "", params))
 
     def find_status(self) -> MigrationStatus | None:
         """Return the status; None if the proposal has not reached the server, or has expired."""
@@ -83,7 +82,7 @@ class MigrationClient:
     def fetch_token(self) -> str:
         """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""
         params = MigrationCredentials(id=self.migration.id, secret=self.migration.secret)
-        return self.host.send_with_api_token(partial(self._send, "/token", params)).token
+        return self.host.send_with_api_token(partial(self._send_with_client, "/token", params)).token
 
     def report(self, certificates: Iterable[MigratedCertificate]) -> None:
         """Report the outcomes. The server deletes the abandoned certificates that nothing else uses."""
@@ -133,9 +132,15 @@ class MigrationClient:
                 await trio.sleep(delay)
         return await self._send(path, params)
 
-    async def _send(self, path: str, params: object, token: str = "", folder: Path | None = None) -> MigrationStatus:
-        async with open_setup_client(self.host.url, self.host.tls, token, folder) as server_client:
-            return await server_client.send_migration_request(path, params)
+    async def _send(self, path: str, params: object) -> MigrationStatus:
+        async with self.host.open_server_client() as server_client:
+            return await self._send_with_client(path, params, server_client)
+
+    async def _send_with_client(self, path: str, params: object, server_client: ServerClient) -> MigrationStatus:
+        status = await server_client.send_migration_request(path, params)
+        if server_client.node_urls is not None:
+            self.migration.node_urls = server_client.node_urls
+        return status
 
 
 def _list_keys(status: MigrationStatus, state: OrderState) -> set[str]:

@@ -55,7 +55,7 @@ class MigrationRoutes:
             certificate.route_server = get_web_server_name(server)
             certificate.uses_port_80 = server is None
         self.migration.save(places)
-        enable_relay(places, socket, self.host.url, self.host.tls)
+        enable_relay(self.host, socket)
         names = {name for certificate in certificates for name in certificate.route_names}
         change = None
         if server:

@@ -12,7 +12,7 @@ import msgspec
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.setup.agent_files import AgentInstallation, close_interrupted_records
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enroller import ClusterNodes, HostEnroller
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import write_text_atomically
@@ -62,6 +62,7 @@ class Migration(msgspec.Struct, kw_only=True):
     id: str
     secret: str
     url: str
+    node_urls: tuple[str, ...] | None = None  # as last announced, because the host may have no agent that knows them
     pinned_key: str = ""
     client_cert_file: str = ""
     client_key_file: str = ""
@@ -114,7 +115,7 @@ class Migration(msgspec.Struct, kw_only=True):
         tls = AgentFlags(
             tls_pinned_key=self.pinned_key, client_cert_file=self.client_cert_file, client_key_file=self.client_key_file
         )
-        return HostEnroller(places=places, url=self.url, tls=tls)
+        return HostEnroller(places=places, url=self.url, tls=tls, nodes=ClusterNodes(self.node_urls))
 
     def get_file(self, places: AgentInstallation) -> Path:
         """Return the file that stores the migration."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncIterator, Collection
 from contextlib import aclosing, suppress
+from http import HTTPStatus
+from typing import Any
 
 from quart import Response
 
@@ -19,8 +22,8 @@ from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.server.actions.certificates.listing import CertificateListQuery
 from acme_manager.server.http_server.listener.capacity import ConcurrentRequestLimiter, current_request_limiter
-from acme_manager.server.http_server.requests.auth import parse_bearer_token
-from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.requests.auth import RouteHandler, parse_bearer_token
+from acme_manager.server.http_server.requests.request import HOP_HEADER, current_request, current_services
 from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.streams.streams import AgentStreams, StreamRequest
 
@@ -93,6 +96,22 @@ def _may_be_behind_proxy() -> bool:
 def format_cluster_nodes_header() -> str:
     """Return the comma-separated URLs of all nodes, so that an agent can fail over if its configured node is down."""
     return ",".join(_list_announced_urls() or ())
+
+
+def announces_nodes(handler: RouteHandler) -> RouteHandler:
+    """Decorate a route of `setup`, so that a successful response has the header `Cluster-Nodes`.
+
+    Put this decorator above `runs_on_leader`: only the node that the host has contacted sees a proxy in between.
+    """
+
+    @functools.wraps(handler)
+    async def run_and_announce(**arguments: Any) -> Response:
+        response = await handler(**arguments)
+        if response.status_code == HTTPStatus.OK and HOP_HEADER not in current_request().headers:
+            response.headers["Cluster-Nodes"] = format_cluster_nodes_header()
+        return response
+
+    return run_and_announce
 
 
 def _list_announced_urls() -> tuple[str, ...] | None:

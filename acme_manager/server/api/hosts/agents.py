@@ -46,7 +46,7 @@ from acme_manager.server.actions.access.permissions import authenticate_api_call
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
 from acme_manager.server.actions.hosts.enrollment import audit_host_token, find_invitation, identify_enrolling_host
 from acme_manager.server.api.certificates.ownership import authorize_and_set_request_owner, parse_certificate_lookup
-from acme_manager.server.api.hosts.agent_exchange import build_event_stream_response
+from acme_manager.server.api.hosts.agent_exchange import announces_nodes, build_event_stream_response
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.listener.capacity import current_request_limiter
 from acme_manager.server.http_server.openapi import (
@@ -440,6 +440,7 @@ async def redeem_invitation(id: str) -> Response:
 @describe_route(
     {200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 403, 404, 409, 429)
 )
+@announces_nodes
 @runs_on_leader("host.join")
 async def enroll_agent() -> Response:
     """Enroll a host.

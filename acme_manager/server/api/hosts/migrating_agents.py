@@ -37,6 +37,7 @@ from acme_manager.server.actions.hosts.migrations import (
     start_orders,
     submit_proposal,
 )
+from acme_manager.server.api.hosts.agent_exchange import announces_nodes
 from acme_manager.server.http_server.endpoint import get_shareable_server_url
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, describe_route
@@ -56,6 +57,7 @@ _PROBLEMS = (*WRITE_PROBLEMS, 403, 404, 409, 429)
 
 @routes.post("")
 @describe_route({200: MigrationStatus}, body=ProposalParams, security=(), problems=_PROBLEMS)
+@announces_nodes
 @runs_on_leader("host.propose")
 async def propose_host_certificates() -> Response:
     """Propose the certificates of a host.
@@ -85,6 +87,7 @@ async def propose_host_certificates() -> Response:
 
 @routes.post("/status")
 @describe_route({200: MigrationStatus}, body=MigrationStatusParams, security=(), problems=_PROBLEMS)
+@announces_nodes
 @runs_on_leader()
 async def wait_for_host_migration() -> Response:
     """Wait for the decision on a proposal, or for the end of the running orders.
@@ -103,6 +106,7 @@ async def wait_for_host_migration() -> Response:
 
 @routes.post("/orders")
 @describe_route({200: MigrationStatus}, body=MigrationOrderParams, security=(), problems=_PROBLEMS)
+@announces_nodes
 @runs_on_leader("host.order")
 async def order_host_certificates() -> Response:
     """Start the orders of confirmed certificates.
@@ -118,6 +122,7 @@ async def order_host_certificates() -> Response:
 
 @routes.post("/token")
 @describe_route({200: MigrationStatus}, body=MigrationCredentials, security=(), problems=_PROBLEMS)
+@announces_nodes
 @runs_on_leader("host.join")
 async def grant_host_certificates() -> Response:
     """Give a host access to its issued certificates.
@@ -138,6 +143,7 @@ async def grant_host_certificates() -> Response:
 
 @routes.post("/results")
 @describe_route({200: MigrationStatus}, body=MigrationResultParams, security=(), problems=_PROBLEMS)
+@announces_nodes
 @runs_on_leader("host.migrate")
 async def report_host_migration() -> Response:
     """Report what became of the confirmed certificates.

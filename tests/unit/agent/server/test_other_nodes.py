@@ -27,7 +27,7 @@ async def visit(folder: Path, url: str = A, announced: str | None = "", *, verif
             client,
         )
         await manager.list_certificates()
-    save_node_urls(folder, manager)
+    save_node_urls(folder, manager.configured_url, manager.node_urls)
     return add_saved_node_urls(folder, (url,))
 
 
@@ -36,6 +36,8 @@ async def test_agent_learns_all_nodes_in_the_first_run_and_forgets_removed_nodes
     assert await visit(folder, announced="https://a.test:8989,https://b.test:8989") == (A, B)
     assert await visit(folder, announced=None) == (A, B), "an older server says nothing"
     assert await visit(folder, announced="https://c.test:8989") == (A, C)
+    assert await visit(folder, announced="https://a.test:8989,https://c.test:8989") == (A, C)
+    assert add_saved_node_urls(folder, (C,)) == (C, A), "somebody has configured another node"
     assert add_saved_node_urls(folder, (B,)) == (B,), "somebody has configured another server"
     assert await visit(folder, announced="") == (A,), "there is a load balancer now"
 

@@ -6,8 +6,10 @@ import attrs
 import pytest
 
 from acme_manager.common.config.ui import UiConfig
+from acme_manager.server.http_server.requests.request import HOP_HEADER
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.event_streams import set_members
+from tests.unit.server.api.hosts.migrating_host import MigratingHost
 
 LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 NODE_URLS = "https://10.0.0.1:8989,https://10.0.0.2:8989"
@@ -34,3 +36,19 @@ async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
         assert (response.status_code, response.headers[NODES]) == (200, expected_nodes)
+
+
+async def test_setup_gets_node_urls_with_a_valid_enrollment_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_api() as api:
+        host = await MigratingHost.create(api.client)
+        set_members(api, monkeypatch, 1, 2)
+
+        async def preview(code: str, headers: dict[str, str]) -> str | None:
+            path = "/api/v1/invitation/migration"
+            response = await api.client.post(path, json={"code": code}, headers=headers, scheme="https")
+            return response.headers.get(NODES)
+
+        assert await preview(host.code, {}) == NODE_URLS
+        assert await preview(host.code, {"X-Forwarded-For": "10.0.0.9"}) == ""
+        assert await preview(host.code, {HOP_HEADER: "n2"}) is None, "the forwarding node decides"
+        assert await preview("gwu7-a3ub-vcgi-tric-gj2g-yvjm", {}) is None
