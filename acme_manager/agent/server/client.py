@@ -99,11 +99,21 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     readable_certificates: Sequence[Certificate] | None = None  # with the host's existing token; None: no token
     staging: bool = False  # the certificate is from a staging CA; older servers do not send it
     trusted_issuer: str = ""  # the host gets this issuer's roots and CRLs, instead of a certificate
+    needs_route: bool = False  # the names' HTTP-01 challenges must reach the server; older servers do not send it
 
     @property
     def title(self) -> str:
         """What the setup is for."""
         return f"the clients of {self.trusted_issuer}" if self.trusted_issuer else self.names[0]
+
+
+class RenewalFailure(msgspec.Struct, frozen=True):
+    """A check that has failed in the server's renewal test."""
+
+    check: str
+    detail: str
+    remedy: str = ""
+    record: str = ""  # the DNS record that is the fix
 
 
 class ServerClient(FailoverClient):
@@ -272,6 +282,16 @@ class ServerClient(FailoverClient):
         )
         return [": ".join(filter(None, (failure["detail"], failure.get("remedy")))) for failure in failures]
 
+    async def list_renewal_failures(self, entry: Mapping[str, Any]) -> Sequence[RenewalFailure]:
+        """Have the server test the renewal of an enrollment's certificate. Older servers reject the request."""
+        body = {field: entry.get(field, "") for field in ("issuer", "domain", "name")}
+        document = await self._send_write_request(
+            "POST", "/certificate/renew/check/agent", body, timeout=READ_TIMEOUT_SECONDS
+        )
+        return self._parse_response_document(
+            lambda result: msgspec.convert(result["failures"], list[RenewalFailure]), document
+        )
+
     async def create_certificate(
         self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False
     ) -> StoredCertificate:
@@ -422,6 +442,7 @@ def _parse_host_enrollment(document: Mapping[str, Any]) -> HostEnrollment:
         document.get("uid", ""),
         staging=document.get("staging") is True,
         trusted_issuer=document.get("trusted_issuer", ""),
+        needs_route=document.get("needs_route") is True,
     )
 
 

@@ -155,6 +155,8 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `reused`: true if the host receives an existing certificate and its key.
     - `error`: why the order has failed or waits for approval, with the fix.
     - `uid`, `key_type` and `entry` (for `client-config.yml`) are set once the certificate is issued.
+    - `needs_route`: true if the certificate is issued, and the built-in HTTP-01 responder validates its names. Unlike
+      `route_names`, this also applies to names whose challenges already reach the server.
     """
 
     key: str
@@ -166,6 +168,7 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     uid: str = ""
     key_type: str = ""
     entry: dict[str, str | int | bool] = {}
+    needs_route: bool = False
 
 
 class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):

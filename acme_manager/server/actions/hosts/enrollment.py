@@ -51,6 +51,7 @@ from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 
 _MAX_SETUP_STATUSES = 10
+_DELEGATION_LOOKUP_TIMEOUT_SECONDS = 5.0
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
 _CHECK_LOG_ADVICE = (
     "If the status does not change, check the agent's log on the host: `journalctl -u acme-manager-client`"
@@ -259,6 +260,14 @@ def _describe_host_setup(
     return HostSetupStatus(
         host=host, severity=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
     )
+
+
+async def needs_challenge_route(certificate: Certificate) -> bool:
+    """Return True if the sites of a certificate have to pass their HTTP-01 challenges to this server."""
+    issuers = current_services().issuers
+    with trio.move_on_after(_DELEGATION_LOOKUP_TIMEOUT_SECONDS):
+        await issuers.refresh_automatic_challenge(replace(certificate, issuer=certificate.next_issuer))
+    return issuers.uses_builtin_http01(certificate)
 
 
 async def identify_enrolling_host(name: str, machine_id: str, token: Token | None) -> EnrollingHost:

@@ -6,8 +6,10 @@ The dry run has its own route instead of a field, which an older server could ig
 from __future__ import annotations
 
 import attrs
+import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.common.errors import AccessDenied
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.server.actions.access.permissions import authenticate_api_caller
@@ -15,6 +17,7 @@ from acme_manager.server.api.certificates.ownership import OwnerQuery, authorize
 from acme_manager.server.api.certificates.schemas import PreflightCheckResponse, PreflightReportResponse
 from acme_manager.server.http_server.forwarding.forward import serve_on_leader_or_locally
 from acme_manager.server.http_server.openapi import ANY_CALLER, describe_route
+from acme_manager.server.http_server.requests.auth import require_token
 from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
@@ -46,6 +49,12 @@ class RenewalCheckResponse(PreflightReportResponse, frozen=True, kw_only=True):
     needs_confirmation: bool
     lost_names: list[str]
     impact: Impact | None
+
+
+class AgentRenewalCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The checks that have failed in a renewal's dry run. Inconclusive checks are no `failures`."""
+
+    failures: list[PreflightCheckResponse]
 
 
 @routes.post("/renew/check")
@@ -81,6 +90,40 @@ async def check_renewal() -> Response:
                 needs_confirmation=preview.needs_confirmation,
                 lost_names=list(preview.lost_names),
                 impact=preview.impact,
+            )
+        )
+
+    return await serve_on_leader_or_locally(run_checks, timeout_seconds=_LEADER_TIMEOUT_SECONDS)
+
+
+@routes.post("/renew/check/agent")
+@describe_route(
+    {200: AgentRenewalCheckResponse},
+    body=RenewParams,
+    problems=(400, 401, 403, 404, 408, 413, 429, 500, 503),
+    is_dry_run=True,
+)
+async def check_renewal_for_agent() -> Response:
+    """Test the renewal of a certificate that an agent installs (dry run).
+
+    Used by `acme-manager-client setup`. Runs the checks of POST `/api/v1/certificate/renew/check`, except for rate
+    limits. Only the failures of HTTP-01, TLS-ALPN-01, CAA and DNSSEC have their details. Requires an agent's token that
+    can read the certificate.
+    """
+    token = require_token(Scope.READ)
+    if not token.rules.is_agent:
+        raise AccessDenied("this route needs an agent's token: use POST /api/v1/certificate/renew/check instead")
+    params = await read_json_body(RenewParams, strict=True)
+
+    async def run_checks() -> Response:
+        services = current_services()
+        current = services.certificates.actions.get_metadata(
+            params.to_certificate_id(token.username), token.read_access
+        )
+        failures = await services.renewal_previewer.list_failures_for_agent(current)
+        return json_response(
+            AgentRenewalCheckResponse(
+                failures=[build_struct_from_attributes(PreflightCheckResponse, failure) for failure in failures]
             )
         )
 

@@ -44,7 +44,12 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import CaKind
 from acme_manager.server.actions.access.permissions import authenticate_api_caller
 from acme_manager.server.actions.certificates.listing import CertificateLookupQuery
-from acme_manager.server.actions.hosts.enrollment import audit_host_token, find_invitation, identify_enrolling_host
+from acme_manager.server.actions.hosts.enrollment import (
+    audit_host_token,
+    find_invitation,
+    identify_enrolling_host,
+    needs_challenge_route,
+)
 from acme_manager.server.api.certificates.ownership import authorize_and_set_request_owner, parse_certificate_lookup
 from acme_manager.server.api.hosts.agent_exchange import announces_nodes, build_event_stream_response
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
@@ -401,7 +406,8 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     `names` are the certificate's names, `certificate` is its entry for `client-config.yml`, and `key_type` is its key
     type, such as `ec256`. `token` is empty if the host keeps its existing API token. `uid` identifies the certificate
-    after a rename. `staging` is true if its current version is from a staging CA.
+    after a rename. `staging` is true if its current version is from a staging CA. `needs_route` is true if the built-in
+    HTTP-01 responder validates the names, so that their sites have to pass the challenges to the server.
 
     With `trusted_issuer`, the host installs that issuer's roots and CRLs, and the certificate's fields are empty.
     """
@@ -413,6 +419,7 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     key_type: str
     staging: bool
+    needs_route: bool
     trusted_issuer: str | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -472,6 +479,7 @@ async def enroll_agent() -> Response:
             CertificateId.from_key(invitation.sealed_payload)
         )
     owner, certificate = codes.get_grant(invitation)
+    needs_route = certificate is not None and await needs_challenge_route(certificate)
     bearer = ""
     if params.host:
         request.set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, params.host))
@@ -493,6 +501,7 @@ async def enroll_agent() -> Response:
                 token=bearer,
                 key_type="",
                 staging=False,
+                needs_route=False,
                 trusted_issuer=invitation.trusted_issuer,
             )
         )
@@ -508,5 +517,6 @@ async def enroll_agent() -> Response:
             token=bearer,
             key_type=key_type,
             staging=parse_ca_id(certificate.ca, certificate.issuer).kind is CaKind.STAGING,
+            needs_route=needs_route,
         )
     )

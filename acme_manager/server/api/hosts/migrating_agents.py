@@ -214,4 +214,5 @@ def _convert_selection(migration: Migration, selection: Selection) -> SelectedCe
         uid=certificate.ref.uid,
         key_type=encryption_to_key_type(certificate.encryption),
         entry=build_agent_config_entry(certificate),
+        needs_route=current_services().issuers.uses_builtin_http01(certificate),
     )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 import attrs
+import trio
 
-from acme_manager.common.errors import AccessDenied, Conflict, InputRejected
+from acme_manager.common.errors import AccessDenied, Conflict, InputRejected, RateLimited
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.request_bodies import PreflightResult
@@ -18,6 +20,11 @@ from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.orders.acceptance import OrderAcceptance
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.settings import Settings
+
+_MAX_CONCURRENT_AGENT_TESTS = 8
+_AGENT_TEST_TIMEOUT_SECONDS = 12.0  # with the wait for other agents' tests
+_PUBLIC_CHECKS = frozenset({"http-01", "tls-alpn-01", "caa", "dnssec"})  # anybody can query what these checks report
+_RATE_LIMIT_CHECK = "budget"
 
 
 @attrs.frozen(kw_only=True)
@@ -43,6 +50,19 @@ class RenewalPreviewer:
     preflight: PreflightChecker
     settings: Settings
     dns_status: DnsStatusRecords
+    _agent_tests: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_AGENT_TESTS), init=False)
+
+    async def list_failures_for_agent(self, current: Certificate) -> Sequence[PreflightResult]:
+        """Return the failed checks of an automatic renewal, with only the details that a host may know.
+
+        Rate limits are left out, because a renewal waits for them. Raises RateLimited and StorageUnavailable.
+        """
+        with trio.move_on_after(_AGENT_TEST_TIMEOUT_SECONDS):
+            async with self._agent_tests:
+                preview = await self.preview(None, current, preflight=True)
+            failures = (item for item in preview.findings if item.ok is False and item.check != _RATE_LIMIT_CHECK)
+            return list(dict.fromkeys(_hide_private_details(failure, current) for failure in failures))
+        raise RateLimited("too many agents are testing renewals: try again later", _AGENT_TEST_TIMEOUT_SECONDS)
 
     async def preview(self, caller: Token | None, current: Certificate, *, preflight: bool) -> RenewalPreview:
         """Check a renewal for a caller who may change the certificate, or (None) for an administrator.
@@ -71,6 +91,18 @@ class RenewalPreviewer:
             lost_names=expected.lost_names,
             impact=await self.analyzer.analyze_verdict(current, Verdict(flaws=confirmable)),
         )
+
+
+def _hide_private_details(failure: PreflightResult, certificate: Certificate) -> PreflightResult:
+    """Return a failure without what it may say about the CA's account, DNS credentials or other hosts."""
+    if failure.check in _PUBLIC_CHECKS:
+        return failure
+    return PreflightResult(
+        check=failure.check,
+        ok=False,
+        detail=f"the check '{failure.check}' has failed",
+        remedy=f"to see the cause, run `acme-manager certificate renew {shlex.quote(certificate.key)} --dry-run`",
+    )
 
 
 def _suggest_remedy(flaw: Flaw) -> str:

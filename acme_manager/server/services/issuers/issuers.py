@@ -170,6 +170,13 @@ class IssuerRegistry:
             )
         return config.dns_challenge, config.http_challenge
 
+    def uses_builtin_http01(self, certificate: Certificate) -> bool:
+        """Return True if the HTTP-01 challenges of the certificate's next order have to reach this server."""
+        with suppress(InvalidRequest):  # the order reports the error
+            _, responder = self.resolve_challenges(msgspec.structs.replace(certificate, issuer=certificate.next_issuer))
+            return responder == STORED_BUILTIN
+        return False
+
     async def refresh_automatic_challenge(self, certificate: Certificate) -> None:
         """Look up the CNAME delegations on which the automatic choice of a certificate's challenge depends."""
         if certificate.dns_challenge or certificate.http_challenge or self.is_private_ca(certificate.issuer):

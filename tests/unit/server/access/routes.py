@@ -120,6 +120,13 @@ CERTIFICATE_API = (
         shows="version check",
         changes=False,
     ),
+    Route(
+        "POST /api/v1/certificate/renew/check/agent",
+        Principal.HOST_TOKEN,
+        json=CERTIFICATE,
+        shows="failures",
+        changes=False,
+    ),
     Route("POST /api/v1/certificate/restore", WRITERS, query=SHOP, json=CERTIFICATE, given=harness.given_deletion),
     Route(
         "POST /api/v1/certificate/rename", ADMINISTRATOR, json={"id": f"shop/test/{DOMAIN}", "new_id": "shop/renamed"}

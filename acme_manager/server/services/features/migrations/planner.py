@@ -19,7 +19,6 @@ from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
 from acme_manager.domain.hosts.migration import OrderState, ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
-from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.versions.model import CaKind
@@ -228,11 +227,9 @@ class MigrationPlanner:
     async def list_route_names(self, caller: Token, params: CertificateParams) -> Sequence[str]:
         """Return the names whose challenges must reach this server, and aren't known to do so."""
         request = PreflightRequest.from_params(caller, params)
-        responder = ""
         with suppress(AcmeManagerError):  # the order reports the error
             await self.deps.issuers.refresh_automatic_challenge(request.certificate)
-            _, responder = self.deps.issuers.resolve_challenges(request.certificate)
-        if responder != STORED_BUILTIN:
+        if not self.deps.issuers.uses_builtin_http01(request.certificate):
             return []
         names = [name.value for name in request.names if not name.wildcard]
         try:

@@ -61,6 +61,7 @@ async def test_each_code_grants_host_one_more_certificate() -> None:
         _, preview = await join(api, code, host="")
         assert (preview["owner"], preview["names"], preview["token"]) == ("alice", ["*.example.com"], "")
         assert preview["certificate"]["issuer"] == "test"
+        assert not preview["needs_route"]
 
         status, enrollment = await join(api, code)
         assert status == 200
@@ -72,7 +73,7 @@ async def test_each_code_grants_host_one_more_certificate() -> None:
         status, again = await join(
             api, await create_enrollment_code(api, "www.example.com"), bearer=enrollment["token"]
         )
-        assert (status, again["token"]) == (200, "")
+        assert (status, again["token"], again["needs_route"]) == (200, "", True)
         assert await list_visible_domains(api, enrollment["token"]) == {"*.example.com", "www.example.com"}
         assert tokens_of(api, "web-1") != [token]
 
