@@ -589,6 +589,7 @@ class AgentRunner:
                 context.unix_now,
                 addresses=verification.addresses,
                 services=verification.services.values(),
+                old_clients=verification.old_clients,
             ),
             foreign=tuple(self.verifier.prober.unmanaged) if context.common.discover else (),
             crls=await self.trust_files.list_crls_for_report(context.common.certificate_dir),

@@ -234,7 +234,8 @@ def hide_machine_from_agent() -> None:
 
     Reading the open files of all processes of a parallel run takes a third of an install command's CPU time.
     """
-    from acme_manager.agent.verification import listeners, service_config  # noqa: PLC0415 benchmarks need neither
+    # Benchmarks need none of these modules.
+    from acme_manager.agent.verification import listeners, old_clients, service_config  # noqa: PLC0415
 
     list_all_process_ids = listeners._list_process_ids
 
@@ -246,6 +247,7 @@ def hide_machine_from_agent() -> None:
 
     listeners._list_process_ids = list_process_ids_in_own_network
     service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+    old_clients._ROOT = NO_SERVICE_CONFIGS
 
 
 def _read_network_namespace(pid: int) -> str | None:

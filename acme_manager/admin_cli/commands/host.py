@@ -196,6 +196,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),
             *(("Manual step", step) for step in host["manual_steps"]),
+            ("Old client", host.get("old_client_hint", "")),  # earlier servers omit the field
         ]
     )
     print_deployments("Certificate", host["deployments"], lambda deployment: format_id(deployment["certificate"]["id"]))

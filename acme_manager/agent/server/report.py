@@ -64,6 +64,7 @@ def build_host_report(
     *,
     addresses: Mapping[str, Sequence[str]] | None = None,
     services: Iterable[ServiceVerification] = (),
+    old_clients: Mapping[str, Sequence[host_report.OldClientCertificate]] | None = None,
 ) -> host_report.AgentHostReport:
     """Build a report from the files on disk and the `probe_results`, by identity. `probed_at` is in Unix seconds.
 
@@ -72,6 +73,7 @@ def build_host_report(
     verification has found.
     """
     addresses = addresses or {}
+    old_clients = old_clients or {}
     services_by_identity = defaultdict(list)
     for service in services:
         if service.name:
@@ -82,6 +84,7 @@ def build_host_report(
             probe_results.get(identity),
             probed_at,
             addresses.get(identity, ()),
+            old_clients.get(identity, ()),
             only_installs=situation.config.only_installs(identity),
         ).with_services(services_by_identity[identity])
         for identity, disk in sorted(situation.disk.items())
@@ -142,8 +145,9 @@ def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[Manual
 def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
     """Return the request body. Optional details of hundreds of certificates must not get the report rejected."""
     without_services = report.without_services()
-    without_sites = without_services.without_verified_sites()
-    for candidate in (report, without_services, without_sites):
+    without_old_clients = without_services.without_old_clients()
+    without_sites = without_old_clients.without_verified_sites()
+    for candidate in (report, without_services, without_old_clients, without_sites):
         body = host_report.host_report_to_json(candidate)
         text = json.dumps(body, separators=(",", ":"))
         if len(text) <= _MAX_BYTES_WITH_FACTS and text.count("{") <= MAX_BODY_OBJECTS:
@@ -214,6 +218,7 @@ def _build_certificate_report_entry(
     probe_result: TlsProbeResult | None,
     probed_at: float,
     addresses: Sequence[str],
+    old_clients: Sequence[host_report.OldClientCertificate],
     *,
     only_installs: bool,
 ) -> host_report.InstalledCertificate:
@@ -243,6 +248,7 @@ def _build_certificate_report_entry(
         if probe_result is not None and probe_result.unverified
         else "",
         verified_sites=probe_result.verified_sites[: host_report.MAX_VERIFIED_SITES] if probe_result else (),
+        old_clients=tuple(old_clients),
         listed=request is not None,
         only_installs=only_installs,
         extra_names=_join_names_within_limit(state.entry.lost_names) if state.entry else "",

@@ -184,8 +184,7 @@ async def _describe_wrong_served_certificate(
     # A service that can't reload its configuration may not start again, so a restart could cause an outage.
     instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
     if observation.other_file and not reload_failed:  # a failed command may be the command that updates a copy
-        instruction = f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {instruction}"
-        instruction += f". {_get_final_step(observation)}"
+        instruction = _advise_switch_from_other_file(observation, instruction)
     elif observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
         instruction = f"{_USE_FILES_IN} {observation.folder}, then {instruction}. {_get_final_step(observation)}"
     sites = format_truncated_name_list(dict.fromkeys(member.name for member in group))
@@ -193,7 +192,28 @@ async def _describe_wrong_served_certificate(
     return (
         f"{observation.listener} serves an {observation.status} certificate for {sites} on "
         f"{'port' if len(ports) == 1 else 'ports'} {', '.join(map(str, ports))}, valid until "
-        f"{format_utc_time(served.ends)}. To fix this: {instruction}"
+        f"{format_utc_time(served.ends)}. {_describe_stopped_renewal(observation)}To fix this: {instruction}"
+    )
+
+
+def _describe_stopped_renewal(observation: ServedCertificateObservation) -> str:
+    """Return a sentence and a space if no ACME client renews the served certificate; otherwise an empty string."""
+    if not observation.stopped_client:
+        return ""
+    return f"Nothing renews that certificate, because {observation.stopped_client}'s renewal is stopped. "
+
+
+def _advise_switch_from_other_file(observation: ServedCertificateObservation, reload_instruction: str) -> str:
+    """Return the fix for a service that is configured with another file. A restored site has also lost its route."""
+    if observation.has_install_command:
+        name = observation.identity.rpartition("/")[2]
+        return (
+            f"run `acme-manager host add {quote(name)}`, and the printed command on this host. That command switches "
+            f"the site from {observation.other_file}. Copy its changes into any template of the site"
+        )
+    return (
+        f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {reload_instruction}. "
+        f"{_get_final_step(observation)}"
     )
 
 
@@ -229,6 +249,10 @@ def _describe_foreign_certificate(observation: ServedCertificateObservation, ins
         description = "a self-signed certificate"
     else:
         description = f"an unmanaged certificate (serial {served.serial})"
+    if observation.other_file:
+        switch = _advise_switch_from_other_file(observation, "reload the service")
+        stopped_renewal = _describe_stopped_renewal(observation)
+        advice = f"the service is configured with another file. {stopped_renewal}To fix this: {switch}"
     return f"{observation.listener} serves {description} for {observation.name}: {advice}"
 
 

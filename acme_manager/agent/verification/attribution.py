@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
+from acme_manager.agent.verification.old_clients import OldClientLeaf
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import parse_check_ports
 
 
@@ -62,6 +64,33 @@ def add_export_folders(
         return replace(observation, folder=str(owner.export.folder), has_export_hook=bool(owner.hook))
 
     return list(map(add_folder, observations))
+
+
+def add_old_file_facts(
+    services: Sequence[LocalService],
+    observations: Sequence[ServedCertificateObservation],
+    old_leaves: Sequence[OldClientLeaf],
+) -> Sequence[ServedCertificateObservation]:
+    """Return the observations with what the advice says about a service that is configured with another file."""
+    is_installed_entry = bool(services) and bool(services[0].certificate.install)
+
+    def add_facts(observation: ServedCertificateObservation) -> ServedCertificateObservation:
+        if not observation.other_file:
+            return observation
+        listener = observation.listener
+        is_local_web_server = listener.program in WEB_SERVER_PROGRAMS and not listener.service.container
+        stopped_clients = (
+            old.client
+            for old in old_leaves
+            if old.is_renewed is False and old.leaf.fingerprint == observation.leaf.fingerprint
+        )
+        return replace(
+            observation,
+            stopped_client=next(stopped_clients, ""),
+            has_install_command=is_installed_entry and is_local_web_server and not observation.has_export_hook,
+        )
+
+    return list(map(add_facts, observations))
 
 
 def _select_by_name(service: LocalService, listeners: Collection[TcpListener]) -> set[TcpListener]:

@@ -66,6 +66,10 @@ class InstalledCertificateIndex:
         """Return the identities of the installed server certificates that are valid for a name."""
         return [*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ())]
 
+    def find_replacements(self, leaf: LeafCertificate) -> set[str]:
+        """Return the installed certificates with any name of an old certificate. A migration can drop names."""
+        return {identity for name in leaf.names for identity in self.find_certificates_covering(name)}
+
     def find_identities(self, leaf: LeafCertificate) -> Sequence[str]:
         """Return the identity of exactly this certificate, if installed. After a rename, only the old name counts."""
         return self._by_fingerprint.get(leaf.fingerprint, ())

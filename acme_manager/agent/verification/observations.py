@@ -27,6 +27,8 @@ from acme_manager.domain.hosts.verification import (
     shares_name,
 )
 
+_FOLDER_SETTING = "certificate_dir"
+
 
 class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that a service serves for a name of the installed certificate `identity`."""
@@ -42,9 +44,11 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     site_match: SiteMatch = SiteMatch.LISTED
     protocol: str = ""  # for STARTTLS
     shadowing: str = ""  # why another site answers for the name, and the fix
-    folder: str = "certificate_dir"  # with the files that the service should use
+    folder: str = _FOLDER_SETTING  # with the files that the service should use
     has_export_hook: bool = False  # `folder` is an export that has its own reload command
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
+    stopped_client: str = ""  # the ACME client that has obtained `other_file`, and no longer renews the file
+    has_install_command: bool = False  # an install command can switch the site from `other_file`
 
     @property
     def needs_reload(self) -> bool:
@@ -150,6 +154,7 @@ class PortAnswers:
         hides_installed: bool = False,
     ) -> ServedCertificateObservation:
         verdict = self.judge.judge(leaf, name, self.installed.leaves[identity])
+        is_other_for_name = is_name_covered(leaf.names, name) and not self.installed.is_installed(leaf)
         return ServedCertificateObservation(
             identity=identity,
             listener=self.listener,
@@ -160,9 +165,8 @@ class PortAnswers:
             protocol=self.protocol,
             site_match=self.sites.match_site(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
-            other_file=""
-            if status is ServedNameStatus.FOREIGN or self.installed.is_installed(leaf)
-            else self._find_other_file(leaf),
+            folder=str(self.installed.folder or _FOLDER_SETTING),
+            other_file=self._find_other_file(leaf) if is_other_for_name else "",
             is_current=is_current,
             hides_installed=hides_installed,
         )

@@ -14,6 +14,7 @@ from acme_manager.agent.verification.probe import (
     select_worst_probe_result,
 )
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
+from acme_manager.domain.hosts.host_report import OldClientCertificate
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_utc_time
 
@@ -89,6 +90,7 @@ class DeploymentVerificationResult(msgspec.Struct, frozen=True, kw_only=True):
     not_seen: frozenset[str] = frozenset()  # server certificates for which verification has found no service
     install_only: frozenset[str] = frozenset()  # certificates that this host can't renew
     restart_risks: Sequence[ManualStep] = ()  # why a web server that serves a certificate may not start again
+    old_clients: Mapping[str, Sequence[OldClientCertificate]] = {}  # what each certificate replaces on this host
     discovery_complete: bool = False  # all services and files were inspected for unmanaged certificates
 
     @property

@@ -9,12 +9,14 @@ import math
 import os
 import re
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import filterfalse, islice
 from pathlib import Path
 from threading import Thread
 
 from acme_manager.agent.verification.listeners import TcpListener, read_process_file
+from acme_manager.agent.web_config.client_folders import is_in_client_folder
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
@@ -26,7 +28,7 @@ _CERTIFICATE_PATH_PATTERN = re.compile(rb"(?<![\w.@+/-])(?:/[\w.@+-]{1,99}){1,20
 _CERTIFICATE_EXTENSIONS = (b".pem", b".crt", b".cer")
 _SYSTEM_TRUST_STORE_NAMES = frozenset({"ca-certificates.crt", "tls-ca-bundle.pem", "ca-bundle.trust.crt"})
 _COMMENT = re.compile(rb"^[ \t]*[#;].*", re.MULTILINE)
-_STOPPED_CERTBOT_RENEWAL = re.compile(rb"^autorenew = False", re.MULTILINE)
+_STOPPED_CERTBOT_RENEWAL = re.compile(rb"""(?im)^[ \t]*autorenew[ \t]*=[ \t]*["']*(?:false|no|off|0)\b""")
 _RESCAN_INTERVAL_SECONDS = 3600.0
 _MAX_CONFIG_FILE_BYTES = 1 << 20  # manually written files are smaller
 _SEARCH_TIMEOUT_SECONDS = 10.0
@@ -126,52 +128,79 @@ class UnmanagedCertificateScanner:
 
     Configurations are searched once an hour, and when certbot's renewals change. The certificate files are read again
     as soon as one of them changes.
+
+    An ACME client's own settings and hooks name the files that the client writes. Such a reference counts only while
+    no installed certificate replaces the client's certificate.
     """
 
     def __init__(self) -> None:
-        self._referenced_paths = set[Path]()
+        self._service_paths = set[Path]()
+        self._client_paths = set[Path]()
         self._next_scan_at = -math.inf
         self._renewals_version: object = None
         self._file_versions: object = None
-        self._leaves_by_path: Mapping[str, LeafCertificate] = {}
+        self._leaves_by_path: Mapping[Path, LeafCertificate] = {}
 
-    def scan_config_files(self, managed_folder: Path | None) -> Mapping[str, LeafCertificate]:
+    def scan_config_files(
+        self, managed_folder: Path | None, is_replaced: Callable[[LeafCertificate], object] = lambda _: False
+    ) -> Mapping[str, LeafCertificate]:
         """Return the unmanaged certificates by path, without those below `managed_folder`."""
         renewals_version = get_file_fingerprints(_CONFIG_ROOT / "letsencrypt/renewal")
         if time.monotonic() >= self._next_scan_at or renewals_version != self._renewals_version:
             self._renewals_version = renewals_version
-            self._referenced_paths = {
-                path for path in _find_referenced_certificate_files() if not is_system_trust_store(path)
-            }
+            self._service_paths, self._client_paths = _find_referenced_certificate_files()
             self._next_scan_at = time.monotonic() + _RESCAN_INTERVAL_SECONDS
-        paths = sorted(path for path in self._referenced_paths if managed_folder not in path.parents)
+        referenced_paths = [*sorted(self._service_paths), *sorted(self._client_paths - self._service_paths)]
+        paths = [path for path in referenced_paths if managed_folder not in path.parents]
         file_versions = paths, get_file_fingerprints(*paths)
         if file_versions != self._file_versions:
             self._leaves_by_path = _read_distinct_leaves(paths)
             self._file_versions = file_versions
-        return self._leaves_by_path
+        unmanaged = (
+            (str(path), leaf)
+            for path, leaf in self._leaves_by_path.items()
+            if path in self._service_paths or not is_replaced(leaf)
+        )
+        return dict(islice(unmanaged, MAX_UNMANAGED_CERTIFICATES))
 
 
-def _find_referenced_certificate_files() -> Iterator[Path]:
+def _find_referenced_certificate_files() -> tuple[set[Path], set[Path]]:
+    """Return the files that services name, and the files that ACME clients name in their own folders."""
+    service_paths = set[Path]()
+    client_paths = set[Path]()
     for config_file in _list_config_files(_CONFIG_ROOT):
         text = read_small_file_or_empty(config_file)
-        if config_file.parent.name == "renewal" and _STOPPED_CERTBOT_RENEWAL.search(text):
-            continue  # a migration keeps these files only for an undo
-        if any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
-            yield from (
-                Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text))
-            )
+        if not any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
+            continue
+        if config_file.parent.name == "renewal" and not is_autorenew_enabled(config_file):
+            continue  # these files are kept only for an undo
+        paths = (Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text)))
+        is_client_file = is_in_client_folder(config_file, _CONFIG_ROOT / config_file.name)
+        (client_paths if is_client_file else service_paths).update(filterfalse(is_system_trust_store, paths))
+    return service_paths, client_paths
 
 
-def _read_distinct_leaves(paths: Iterable[Path]) -> Mapping[str, LeafCertificate]:
-    leaves_by_path = dict[str, LeafCertificate]()
+def _read_distinct_leaves(paths: Iterable[Path]) -> Mapping[Path, LeafCertificate]:
+    """Return each certificate with the first of its paths."""
+    paths_by_leaf = dict[LeafCertificate, Path]()
     for path in paths:
-        with suppress(OSError, ValueError):
-            parsed_leaves = find_leaf_certificates(path.read_bytes())
-            leaf = next((LeafCertificate.from_certificate(parsed.certificate) for parsed in parsed_leaves), None)
-            if leaf and leaf not in leaves_by_path.values() and len(leaves_by_path) < MAX_UNMANAGED_CERTIFICATES:
-                leaves_by_path[str(path)] = leaf
-    return leaves_by_path
+        leaf = read_first_leaf(path)
+        if leaf is not None:
+            paths_by_leaf.setdefault(leaf, path)
+    return {path: leaf for leaf, path in paths_by_leaf.items()}
+
+
+def read_first_leaf(path: Path) -> LeafCertificate | None:
+    """Return the first certificate in a file that is not a CA certificate; None if the file has none."""
+    with suppress(ValueError):
+        for parsed in find_leaf_certificates(read_small_file_or_empty(path)):
+            return LeafCertificate.from_certificate(parsed.certificate)
+    return None
+
+
+def is_autorenew_enabled(renewal_file: Path) -> bool:
+    """Return False if a renewal file of certbot turns the automatic renewal off."""
+    return not _STOPPED_CERTBOT_RENEWAL.search(read_small_file_or_empty(renewal_file))
 
 
 def is_system_trust_store(path: Path) -> bool:

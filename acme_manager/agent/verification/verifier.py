@@ -32,7 +32,7 @@ from acme_manager.agent.verification.advice import (
     combine_observations_into_result,
     get_reload_instruction,
 )
-from acme_manager.agent.verification.attribution import add_export_folders
+from acme_manager.agent.verification.attribution import add_export_folders, add_old_file_facts
 from acme_manager.agent.verification.boot import Boot, read_current_boot
 from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_left_out_gaps, select_unserved_names
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
@@ -40,6 +40,11 @@ from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from acme_manager.agent.verification.observations import ServedCertificateObservation
+from acme_manager.agent.verification.old_clients import (
+    OldClientLeaf,
+    find_replaced_certificates,
+    read_old_client_leaves,
+)
 from acme_manager.agent.verification.probe import (
     INITIAL_RETRY_DELAY_SECONDS,
     RELOAD_WAIT_SECONDS,
@@ -107,6 +112,7 @@ class DeploymentVerifier:
         self._evidence_store = EvidenceStore()
         self._file_scanner = UnmanagedCertificateScanner()
         self._unmanaged: Mapping[str, LeafCertificate] = {}  # by file
+        self._old_client_leaves: Sequence[OldClientLeaf] = ()
         self._access_monitor = CertificateFileAccessMonitor(self._on_certificate_file_read)
         self._just_read: set[str] = set()  # certificates that a service with a predecessor has opened
         self._reloads: set[tuple[str, LeafCertificate]] = set()  # commands that have run, and for which version
@@ -215,11 +221,13 @@ class DeploymentVerifier:
                 sites = await self.prober.find_sites()
         run_check = partial(self._probe_configured_servers, findings, sites)
         await map_concurrently(run_check, with_check, max_concurrency=_MAX_CONCURRENT_CHECKS)
+        installed = InstalledCertificateIndex(findings.leaves, {}, now)
+        await self._read_old_client_leaves(common, installed)
         files_read = False
         if not common.discover:
             self._unmanaged = {}
         elif not outcome.failure:
-            files_read = await self._discover_unmanaged_certificate_files(common)
+            files_read = await self._discover_unmanaged_certificate_files(common, installed)
         if common.verify and not outcome.failure:
             # Each step has its own timeout, so that a reload command is never interrupted early.
             with isolate_optional_task(OptionalTask.VERIFICATION, self._metrics, math.inf) as outcome:
@@ -240,7 +248,8 @@ class DeploymentVerifier:
             await self._save_evidence(common, stored, evidence)
         self._has_starting_service = any(service.is_starting for service in verification.services.values())
         self._update_metrics(config, verification)
-        return replace(verification, discovery_complete=files_read and not outcome.failure)
+        old_clients = find_replaced_certificates(self._old_client_leaves, installed) if common.discover else {}
+        return replace(verification, old_clients=old_clients, discovery_complete=files_read and not outcome.failure)
 
     async def _verify_host(
         self, findings: _Findings, stored: Mapping[str, CertificateEvidence], *, reload: bool
@@ -256,10 +265,13 @@ class DeploymentVerifier:
         identity_by_key = {service.key: service.identity for service in chain.from_iterable(findings.services.values())}
         changed = {identity_by_key.get(key, key) for key in activity.changed}
         observations = await self._observe_local_services(findings.common, installed, changed, reload=reload)
-        findings.observations = {
-            identity: add_export_folders(findings.services.get(identity, ()), observed)
-            for identity, observed in observations.items()
-        }
+        advised = {}
+        for identity, observed in observations.items():
+            services = findings.services.get(identity, ())
+            advised[identity] = add_old_file_facts(
+                services, add_export_folders(services, observed), self._old_client_leaves
+            )
+        findings.observations = advised
         findings.on_host.update(
             await self._conclude_from_observations(
                 leaves, findings.observations, evidence, now, activity.failed_identities
@@ -429,7 +441,18 @@ class DeploymentVerifier:
 
         return await run_folder_io_in_thread(DeploymentVerifier, read_and_watch_leaves, timeout=math.inf)
 
-    async def _discover_unmanaged_certificate_files(self, common: CommonSection) -> bool:
+    async def _read_old_client_leaves(self, common: CommonSection, installed: InstalledCertificateIndex) -> None:
+        """Read the certificates of other ACME clients. On failure, keep the last result."""
+        if not (installed.leaves and (common.verify or common.discover)):
+            return
+        with isolate_optional_task(OptionalTask.DISCOVERY, self._metrics, _FILES_TIMEOUT_SECONDS):
+            self._old_client_leaves = await run_folder_io_in_thread(
+                OldClientLeaf, read_old_client_leaves, timeout=math.inf
+            )
+
+    async def _discover_unmanaged_certificate_files(
+        self, common: CommonSection, installed: InstalledCertificateIndex
+    ) -> bool:
         """Read the unmanaged certificates in service configurations.
 
         On failure, keep the last result and return False.
@@ -439,6 +462,7 @@ class DeploymentVerifier:
                 UnmanagedCertificateScanner,
                 self._file_scanner.scan_config_files,
                 common.certificate_dir,
+                installed.find_replacements,
                 timeout=math.inf,
             )
             self._unmanaged = dict(leaves_by_file)

@@ -1,7 +1,8 @@
-"""Finds the TLS options that sites read from another ACME client's folder, which is deleted with that client."""
+"""Finds the folders of other ACME clients, and the TLS options that sites read from these folders."""
 
 from __future__ import annotations
 
+import glob
 import os
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -9,11 +10,36 @@ from pathlib import Path
 
 from acme_manager.agent.web_config.model import FileReference, ServerSites
 
+CERTBOT = "certbot"
+ACME_SH = "acme.sh"
+LEGO = "lego"
+_HOME_FOLDERS = ("root", "home/*", "var/lib/*")
+_USUAL_FOLDERS_BY_CLIENT = {
+    CERTBOT: ["etc/letsencrypt"],
+    ACME_SH: [f"{home}/.acme.sh" for home in _HOME_FOLDERS],
+    LEGO: [
+        *(f"{home}/.lego" for home in _HOME_FOLDERS),
+        ".lego",
+        "etc/lego",
+        "var/lib/lego",
+        "var/snap/lego/common/.lego",
+    ],
+}
 _ENTRIES_OF_CLIENT_FOLDERS = (
     ("live", "renewal"),  # certbot
     ("account.conf",),  # acme.sh
     ("accounts", "certificates"),  # lego
 )
+
+
+def list_usual_client_folders(root: Path, client: str) -> list[Path]:
+    """Return the existing folders that a client uses unless its command names another folder. Blocks."""
+    return [path for pattern in _USUAL_FOLDERS_BY_CLIENT[client] for path in glob_readable(root, pattern)]
+
+
+def glob_readable(folder: Path, pattern: str) -> list[Path]:
+    """Return the paths below a folder that match a pattern. Unlike `Path.glob`, skip all unreadable folders."""
+    return [folder / path for path in sorted(glob.glob(pattern, root_dir=folder))]  # noqa: PTH207
 
 
 def find_client_references(sites: ServerSites, is_managed: Callable[[Path], bool]) -> Sequence[FileReference]:

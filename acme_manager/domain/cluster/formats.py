@@ -130,6 +130,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 35 | `follow-ups/` and `notification-attempts/`, from which alerts follow; older leaders would not update them |
 | 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
 | 35 | `revoked-credentials/`; an older leader would not record what its offboardings revoke |
+| 35 | reports can have `old_clients`, and discovered certificates `replaced_by`; older nodes work without both |
 """
 
 from __future__ import annotations

@@ -95,6 +95,7 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     sha256: str = ""  # the fingerprints, in lower-case hex; empty: stored by an earlier release
     sha1: str = ""
     assigned_owner: str = ""  # chosen by an administrator
+    replaced_by: str = ""  # the key of the managed certificate whose host has this certificate from an old ACME client
 
     @property
     def location(self) -> str:
@@ -117,6 +118,11 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
         return bool(self.place) and not self.is_from_ct_log
 
     @property
+    def is_reported_once(self) -> bool:
+        """Whether this is an uploaded file or a CT log entry, neither of which shows that a service uses it."""
+        return self.is_from_ct_log or (self.by == _FILES_SOURCE and not self.served)
+
+    @property
     def subject(self) -> str:
         """An ID that the certificate shares with its renewals, so that a user's decision applies to all of them."""
         return compute_short_hash(f"{self.issuer} {self.names}")
@@ -126,8 +132,7 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
 
         Uploaded files and CT log entries are reported only once, so they stay until they expire.
         """
-        is_reported_once = self.is_from_ct_log or (self.by == _FILES_SOURCE and not self.served)
-        unseen = not is_reported_once and now - self.seen > _UNSEEN_RETENTION_SECONDS
+        unseen = not self.is_reported_once and now - self.seen > _UNSEEN_RETENTION_SECONDS
         return unseen or (self.ends < now and not self.served)
 
 

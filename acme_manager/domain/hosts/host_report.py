@@ -30,6 +30,7 @@ MAX_CRLS = 100
 MAX_FAULTS = 20  # of one certificate
 MAX_SERVICES = 20  # of one certificate
 MAX_VERIFIED_SITES = 250  # of one certificate
+MAX_OLD_CLIENT_CERTIFICATES = 100  # of one certificate
 MAX_SITES_OR_PORTS = 100  # of one fault
 MAX_PENDING_TIME = timedelta(days=7)  # that a destination may take to apply a certificate
 _HOST_NAME = re.compile(r"[A-Za-z0-9._:-]{1,253}")
@@ -129,6 +130,18 @@ class ReportedService:
 
 
 @attrs.frozen(kw_only=True)
+class OldClientCertificate:
+    """A certificate that another ACME client has on the host, and that an installed certificate replaces.
+
+    `client` is a name such as `certbot`. `renews` is true if the client is known to still renew the certificate.
+    """
+
+    client: str = ""
+    serial: str = ""
+    renews: bool = False
+
+
+@attrs.frozen(kw_only=True)
 class InstalledCertificate:
     """A certificate that is installed on a host, with the result of the deployment verification.
 
@@ -149,6 +162,8 @@ class InstalledCertificate:
       from `served` and `unseen`, which cover all services. Earlier releases omit and ignore the field.
     - `verified_sites`: up to 250 names and ports at which the agent has got the certificate, each as `name:port` or
       `name:port/protocol`. The server may monitor the names that the certificate covers.
+    - `old_clients`: up to 100 certificates of other ACME clients on the host that share a name with this certificate.
+      Discovery lists their CT log entries as replaced. Earlier releases omit and ignore the field.
     """
 
     issuer: str = ""
@@ -168,6 +183,7 @@ class InstalledCertificate:
     pending_until: str = ""
     services: tuple[ReportedService, ...] = ()
     verified_sites: tuple[str, ...] = ()
+    old_clients: tuple[OldClientCertificate, ...] = ()
 
     @property
     def endpoint(self) -> str:
@@ -299,6 +315,11 @@ class AgentHostReport:
         certificates = tuple(attrs.evolve(installed, services=()) for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates)
 
+    def without_old_clients(self) -> AgentHostReport:
+        """Return the report without the certificates of other ACME clients."""
+        certificates = tuple(attrs.evolve(installed, old_clients=()) for installed in self.certificates)
+        return attrs.evolve(self, certificates=certificates)
+
     def without_pending_deliveries(self) -> AgentHostReport:
         """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
         certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
@@ -336,6 +357,7 @@ for _report_class in (
     ManualStep,
     ServedCertificateProbe,
     ReportedService,
+    OldClientCertificate,
     InstalledCertificate,
     UnmanagedCertificate,
     InstalledCrl,
@@ -458,6 +480,11 @@ def _validate_installed_certificate(installed: InstalledCertificate, path: str) 
         yield ValidationError(field, f"'{field}' may have at most {MAX_VERIFIED_SITES} elements: send fewer")
     for site in installed.verified_sites[:MAX_VERIFIED_SITES]:
         yield from _validate_text_fields(path, {"verified_sites": site})
+    if len(installed.old_clients) > MAX_OLD_CLIENT_CERTIFICATES:
+        field = f"{path}old_clients"
+        yield ValidationError(field, f"'{field}' may have at most {MAX_OLD_CLIENT_CERTIFICATES} elements: send fewer")
+    for index, old in enumerate(installed.old_clients[:MAX_OLD_CLIENT_CERTIFICATES]):
+        yield from _validate_text_fields(f"{path}old_clients/{index}/", _select_text_fields(old))
 
 
 def _validate_services(services: Collection[ReportedService], path: str) -> Iterable[ValidationError]:
@@ -524,6 +551,7 @@ def _build_comparison_key(installed: InstalledCertificate) -> tuple[object, ...]
         installed.extra_names,
         installed.pending_until,
         installed.verified_sites,
+        installed.old_clients,
         services,
     )
 

@@ -333,7 +333,7 @@ def make_services(
     administration = _build_administration(deps, core, owners, teams, approvals, acme_clients, endpoints)
 
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
-    discovery = build_discovery_inventory(deps)
+    discovery = build_discovery_inventory(deps, core.host_reports)
     features = FeatureServices(
         approvals=approvals,
         bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),

@@ -93,6 +93,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
       administrators get this field, and only for a single host.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
+    - `old_client_hint`: how to stop another ACME client that still renews a replaced certificate; otherwise empty.
     """
 
     owner: str
@@ -116,6 +117,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     deployments: list[DeploymentResponse]
     unmanaged_certificates: list[UnmanagedCertificate]
     manual_steps: list[str]
+    old_client_hint: str
     crls: list[HostCrlResponse]
     shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
 
@@ -504,6 +506,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         ],
         unmanaged_certificates=list(host.foreign),
         manual_steps=list(host.undone),
+        old_client_hint=host.old_client_hint,
         crls=[
             HostCrlResponse(
                 issuer=crl.issuer, expires_at=format_rfc3339(crl.expires_at), expiring=crl.expiring, expired=crl.expired

@@ -107,7 +107,8 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     `ours` is the key of the managed certificate that it belongs to. `left` says why and until when it is ignored.
     `partly` is True if it also has names that the viewer does not own. `protected_by` are other teams that protect one
-    of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names.
+    of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names,
+    or a certificate that replaces it on the host of its ACME client.
     """
 
     verdict: DiscoveredCertificateStatus
@@ -340,6 +341,12 @@ class DiscoveryInventory:
             raise Conflict("an owner can't be assigned while some nodes run an older release: upgrade all nodes first")
         await self._change_observations(certificate_id, lambda observation: replace(observation, assigned_owner=owner))
 
+    async def mark_as_replaced(self, certificate_id: str, managed_key: str) -> None:
+        """As the leader, record that a managed certificate replaces this certificate. Raises storage errors."""
+        await self._change_observations(
+            certificate_id, lambda observation: replace(observation, replaced_by=managed_key)
+        )
+
     async def delete_certificate(self, certificate_id: str, source_owner: str | None) -> None:
         """As the leader, remove the observations from one owner's sources, or (None) all. Raises storage errors."""
         await self._change_observations(
@@ -470,6 +477,10 @@ class DiscoveryInventory:
             )
         ignore_rule = self._ignore_rules.table.get(first.subject) if len(self._ignore_rules.table) else None
         verdict = classify_discovered_certificate(observations, issued, newer, ignore_rule, now)
+        replacement = self._find_replacement(observations)
+        if replacement is not None and verdict is not DiscoveredCertificateStatus.MANAGED:
+            verdict = DiscoveredCertificateStatus.MANAGED
+            newer = replacement
         related = (
             (issued or newer)
             if verdict in {DiscoveredCertificateStatus.MANAGED, DiscoveredCertificateStatus.OUTDATED}
@@ -478,6 +489,13 @@ class DiscoveryInventory:
         replaced = verdict is DiscoveredCertificateStatus.MANAGED and issued is None
         key = related.key if related else ""
         return DiscoveryEntry(verdict=verdict, seen=tuple(observations), ours=key, left=ignore_rule, replaced=replaced)
+
+    def _find_replacement(self, observations: Sequence[DiscoveredCertificate]) -> Certificate | None:
+        """Return the managed certificate that replaces an old ACME client's certificate, unless that is in use."""
+        key = max(observation.replaced_by for observation in observations)
+        if not key or not all(observation.is_reported_once for observation in observations):
+            return None
+        return self.deps.state.certificates.get(key)
 
     async def filter_by_access(
         self, access: CertificateAccessFilter, rows: Sequence[DiscoveryEntry]

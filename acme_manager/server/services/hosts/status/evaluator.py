@@ -32,7 +32,9 @@ from acme_manager.domain.health.status_labels import (
 )
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import punctuate
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -188,6 +190,18 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     def deployments_by_key(self) -> Mapping[str, HostDeployment]:
         """The deployments by certificate key; the worst one if the host reports a certificate twice."""
         return {deployment.id.key: deployment for deployment in reversed(self.certificates)}
+
+    @property
+    def old_client_hint(self) -> str:
+        """How to stop the ACME clients that still renew replaced certificates; empty if no client does."""
+        reported = (old for deployment in self.certificates for old in deployment.installed.old_clients)
+        clients = sorted({old.client for old in reported if old.renews})
+        if not clients:
+            return ""
+        return (
+            f"The replaced certificates are still renewed by {format_truncated_name_list(clients)}. Once nothing needs "
+            f"the old files or hooks, run `{STOP_OLD_CLIENT_COMMAND}` on the host."
+        )
 
     @property
     def problem_deployments(self) -> Sequence[HostDeployment]:

@@ -10,10 +10,12 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     InstalledCertificate,
+    OldClientCertificate,
     ServedCertificateProbe,
     UnmanagedCertificate,
 )
 from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import NOW, MovableClock
@@ -109,6 +111,16 @@ async def test_page_shows_unmanaged_certificates_of_services() -> None:
         api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
         page = await open_host_page(await administrator(api), "web1")
         assert page.id("unmanaged").one("tbody").text == "<old>.example nginx, port 4430 in 32 days"
+
+
+@pytest.mark.parametrize("renews", [True, False])
+async def test_page_names_the_stop_command_while_an_old_client_renews(renews: bool) -> None:
+    async with open_api() as api:
+        old = OldClientCertificate(client="certbot", serial="1f", renews=renews)
+        installed = attrs.evolve(installed_certificate("a.example"), old_clients=(old,))
+        api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web1", certificates=(installed,)))
+        page = await open_host_page(await administrator(api), "web1")
+        assert (STOP_OLD_CLIENT_COMMAND in page.text) == renews
 
 
 @pytest.mark.exhaustive
