@@ -26,6 +26,7 @@ from acme_manager.domain.targets.catalogue import require_target
 
 _FILES = "files"  # also for containers, whose own target would restart them before they mount the new folder
 _EXPORTS_FOLDER = "etc/ssl/acme-manager"
+_UNIT_FILE = re.compile(r"/(?P<name>[^/@]+)(?:@[^/]*)?\.service(?:\.d/[^/]+)?$")
 _SINGLE_MAIL_SERVICE_ANSWERS = {
     "postfix": {"reload-command": "postfix reload", "check": "localhost:25/smtp"},
     "dovecot": {"reload-command": "doveadm reload", "check": "localhost:993"},
@@ -64,11 +65,20 @@ def set_up_services(
 def _group_users(candidate: Candidate) -> Mapping[str, Sequence[FileUser]]:
     """Return the users that share an export, by the name of its folder. A certificate without users gets files."""
     groups: dict[str, list[FileUser]] = {}
-    for user in candidate.users:
-        if user.target:
-            name = MAIL_TARGET_ID if user.target == MAIL_TARGET_ID else re.sub(r"[^\w-]", "_", user.service)
-            groups.setdefault(name, []).append(user)
+    users = [user for user in candidate.users if user.target]
+    services = {user.service for user in users}
+    for user in users:
+        unit = _get_unit_name(user)
+        service = unit if unit in services else user.service  # a unit file and its process are one service
+        name = MAIL_TARGET_ID if user.target == MAIL_TARGET_ID else re.sub(r"[^\w-]", "_", service)
+        groups.setdefault(name, []).append(user)
     return groups or {_FILES: []}
+
+
+def _get_unit_name(user: FileUser) -> str:
+    """Return `app` for a user in app.service, in app@.service or in a drop-in of these; empty for other users."""
+    match = _UNIT_FILE.search(user.location)
+    return match["name"] if match else ""
 
 
 def _plan_service(
@@ -104,9 +114,14 @@ def _list_manual_steps(
 ) -> Iterator[str]:
     """Yield the remaining steps for the users of a certificate that get no lines from the catalogue."""
     unswitched = [other for other in remaining if set(other.names) & set(candidate.names)]
-    for user in users:
-        if any(user in other.users for other in unswitched):
-            yield f"Point {user} to fullchain.pem and privkey.pem in {plan.key}."
+    unswitched_users = [user for user in users if any(user in other.users for other in unswitched)]
+    units = set(map(_get_unit_name, unswitched_users))
+    for user in unswitched_users:
+        step = f"Point {user} to fullchain.pem and privkey.pem in {plan.key}."
+        if _get_unit_name(user):
+            yield f"{step} Then run `systemctl daemon-reload`, and restart the service."
+        elif user.location.startswith("/") or user.service not in units:  # else the unit file sets the arguments
+            yield step
     if not plan.settings.post_cmd_run:
         yield "Set the command that reloads the service after a renewal, and the user who reads the files:"
         yield f"    {SERVICE_COMMAND} change {plan.key} --reload-command='COMMAND' --owner=USER"

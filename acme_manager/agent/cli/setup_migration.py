@@ -31,7 +31,7 @@ from acme_manager.agent.setup.migration.proposal import (
     describe_proposal,
     describe_unused_certificates,
 )
-from acme_manager.agent.setup.migration.sites import list_plans, plan_sites
+from acme_manager.agent.setup.migration.sites import add_old_file_lines, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations, lock_migrations
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.agent.setup.web_servers.change import merge_edits
@@ -165,8 +165,9 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
             MigrationRun(client.host, migration, client).run()
         migrated = [certificate for certificate in certificates if certificate.outcome is SwitchOutcome.MIGRATED]
         print(f"\nMigrated certificates: {len(migrated)} of {len(certificates)}")
-        print_lines(map(_describe_result, certificates))
-        client.report(certificates)
+        results = add_old_file_lines(places, certificates)
+        print_lines(map(_describe_result, results))
+        client.report(results)
     except (AcmeManagerError, OSError) as error:
         raise Conflict(f"{error}\n{_CONTINUE_ADVICE}\n{_UNDO_ADVICE}") from None
     except KeyboardInterrupt:

@@ -20,6 +20,7 @@ from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.new_host import record_left_out_names
+from acme_manager.agent.setup.old_file_lines import describe_old_file_lines
 from acme_manager.agent.setup.plan import AgentConfigs, HostSetupPlan, plan_host_setup, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -102,6 +103,7 @@ def _apply_plan(
         results = list_name_results(plan, comparison.confirmed)
         outcome = _run_agent(plan, host, configs.final, _list_unserved_names(results))
         lines = [str(result) for result in results]
+        lines += (f"  {line}" for line in describe_old_file_lines(plan, host.places))
         if not plan.server:
             lines.insert(0, f"  These are its files: {' '.join(plan.certificate.paths)}")
         yield TargetResult(

@@ -12,7 +12,7 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.host_files import read_chain
+from acme_manager.agent.setup.inventory.host_files import is_chain_only, read_chain
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
 from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
@@ -95,6 +95,7 @@ def _list_used_certificates(survey: HostSurvey) -> Iterator[_UsedCertificate]:
     for certificate in survey.client_certificates:
         references = survey.select_references(certificate, survey.references)
         attributed.update(references)
+        references = [reference for reference in references if not is_chain_only(reference.real_path)]
         if references:
             yield _UsedCertificate(Path(certificate.file), references, certificate)
     for reference in survey.references:

@@ -12,7 +12,7 @@ from cryptography import x509
 from acme_manager.agent.verification.service_config import is_system_trust_store, read_small_file_or_empty
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.discovery.pem_files import find_leaf_certificates
+from acme_manager.domain.discovery.pem_files import find_leaf_certificates, is_ca_certificate
 
 _COMMENT_LINE = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
 _HOME_FOLDERS = ("root", "home/*", "var/lib/*")
@@ -38,6 +38,28 @@ def read_chain(path: Path) -> Sequence[x509.Certificate]:
         leaves = find_leaf_certificates(file)
         if len(leaves) == 1 and not is_system_trust_store(path):  # a file with several is a trust store too
             return list(dict.fromkeys([leaves[0].certificate, *file.certificates]))
+    return []
+
+
+def is_chain_only(path: Path) -> bool:
+    """Return True if a file has only the certificates of CAs, as certbot's chain.pem does."""
+    certificates = _read_certificates(path)
+    return bool(certificates) and all(map(is_ca_certificate, certificates))
+
+
+def is_chain_of(path: Path, certificate_file: Path) -> bool:
+    """Return True if a file is in the folder of a certificate file, and contains that certificate's issuer."""
+    if path.parent != certificate_file.parent or is_system_trust_store(path):
+        return False
+    with suppress(*UNREADABLE_X509):
+        issuers = [leaf.issuer for leaf in read_chain(certificate_file)[:1]]
+        return any(certificate.subject in issuers for certificate in _read_certificates(path))
+    return False
+
+
+def _read_certificates(path: Path) -> Sequence[x509.Certificate]:
+    with suppress(*UNREADABLE_X509):
+        return PkiFile(read_small_file_or_empty(path), decrypt=False).certificates
     return []
 
 

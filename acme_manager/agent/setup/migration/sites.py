@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.agent.setup.name_results import list_name_results
 from acme_manager.agent.setup.new_host import HostEnrollment
+from acme_manager.agent.setup.old_file_lines import OldFileLines
 from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -70,6 +75,28 @@ def plan_sites(
 def list_plans(site_plans: SitePlans) -> Sequence[HostSetupPlan]:
     """Return all plans in their order."""
     return [plan for plans in site_plans.values() for plan in plans]
+
+
+def add_old_file_lines(
+    places: AgentInstallation, certificates: Iterable[MigratedCertificate]
+) -> Sequence[MigratedCertificate]:
+    """Return copies whose details name the web servers' lines that use the old files now. Raises ConfigInvalid.
+
+    The copies are not stored, so that a repeated command omits the lines that the user has changed.
+    """
+    old_file_lines = OldFileLines(places)
+    results = []
+    for certificate in certificates:
+        candidate = certificate.candidate
+        old_files = [Path(file) for file in (candidate.file, *(renewal.file for renewal in candidate.renewals)) if file]
+        lines = list[str]()
+        if certificate.is_in_use and not certificate.is_returned:
+            for server in candidate.web_servers:
+                lines += old_file_lines.describe(
+                    server, old_files, identity=certificate.identity, names=candidate.names
+                )
+        results.append(replace(certificate, detail="\n".join(filter(None, [*lines, certificate.detail]))))
+    return results
 
 
 def _require_all_sites(plan: HostSetupPlan, *, is_replacement: bool) -> None:

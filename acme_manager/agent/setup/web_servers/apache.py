@@ -259,12 +259,16 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         block = edit.site.block
         scope = block.children if list_arguments(block.children, "sslcertificatefile") else self.global_directives
         lines = f"\tSSLCertificateFile {self.new.paths[0]}\n\tSSLCertificateKeyFile {self.new.paths[1]}\n"
+        has_global_chain = bool(list_arguments(self.global_directives, "sslcertificatechainfile"))
+        if has_global_chain:  # the virtual host would send that chain in place of the new certificate's chain
+            lines += f"\tSSLCertificateChainFile {self.new.paths[0]}\n"
         for index, certificate in enumerate(edit.previous):
             if not certificate.is_retained:
                 continue
-            if list_arguments(scope, "sslcertificatechainfile"):
+            if has_global_chain or list_arguments(scope, "sslcertificatechainfile"):
+                place = "the global configuration" if has_global_chain else block.path
                 raise WebServerRefused(
-                    f"the SSLCertificateChainFile in {block.path} would give the new certificate the wrong chain: "
+                    f"the SSLCertificateChainFile in {place} would give the new certificate the wrong chain: "
                     f"append the chain file to the existing certificate {certificate.path}, and remove the directive"
                 )
             keys = list_arguments(scope, "sslcertificatekeyfile")

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.setup.inventory.certbot import get_certbot_lineage_dir, strip_certbot_comments
+from acme_manager.agent.setup.inventory.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,
@@ -56,6 +57,8 @@ _DEFAULT_MAIN_FILE = "conf/nginx.conf"
 _BUILD_OPTION = re.compile(r"(?<!\S)--(prefix|conf-path)=(\S+)")
 _CERTIFICATE_DIRECTIVE = "ssl_certificate"
 _KEY_DIRECTIVE = "ssl_certificate_key"
+_TRUSTED_DIRECTIVE = "ssl_trusted_certificate"
+_VERIFY_CLIENT_DIRECTIVE = "ssl_verify_client"
 _FILE_DIRECTIVES = (_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE)
 _CODE_DIRECTIVES = {"load_module", "init_by_lua_file", "perl_modules"}
 _DEFAULT_SERVER_OPTIONS = {"default_server", "default"}
@@ -166,7 +169,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         block = edit.site.block
         existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
         pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
-        texts[edit.site] = _BlockEditor(files, main_file.parent, edit).render(pairs)
+        texts[edit.site] = _BlockEditor(files, main_file.parent, http, edit).render(pairs)
     for address, site in _find_overtaken_defaults(sites, edits):
         text = texts.get(site) or files.read_text(site.block.path)[site.block.start : site.block.end]
         texts[site] = _declare_default(text, site.block.path, address)
@@ -206,6 +209,7 @@ class _BlockEditor(msgspec.Struct, frozen=True):
 
     files: ConfigFiles
     folder: Path
+    http: Sequence[Directive]
     edit: SiteEdit
 
     def render(self, pairs: Sequence[Sequence[str]]) -> str:
@@ -253,7 +257,25 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         if not any(get_certbot_lineage_dir(Path(certificate)) for certificate, _ in pairs):
             text = strip_certbot_comments(text)
         text = self._set_directives(text, _KEY_DIRECTIVE, [[key] for _, key in pairs])
-        return self._set_directives(text, _CERTIFICATE_DIRECTIVE, [[certificate] for certificate, _ in pairs])
+        text = self._set_directives(text, _CERTIFICATE_DIRECTIVE, [[certificate] for certificate, _ in pairs])
+        return self._switch_stapling_chain(text, pairs[0][0])
+
+    def _switch_stapling_chain(self, text: str, new_file: str) -> str:
+        """Give the new chain to the block's own `ssl_trusted_certificate`, if that line has a replaced chain.
+
+        In a site that verifies clients, the line also decides which clients are trusted, and so stays.
+        """
+        own_modes = list_arguments(self.edit.site.block.children, _VERIFY_CLIENT_DIRECTIVE)
+        if any(mode != "off" for mode in own_modes or list_arguments(self.http, _VERIFY_CLIENT_DIRECTIVE)):
+            return text
+        replaced_files = [certificate.path for certificate in self.edit.previous if not certificate.is_retained]
+        replacements = [
+            Replacement(directive.start, directive.end, f"{_TRUSTED_DIRECTIVE} {_quote_if_needed(new_file)};")
+            for directive in self._parse_block(text).children
+            if directive.name == _TRUSTED_DIRECTIVE
+            and any(is_chain_of(self.folder / directive.words[-1], file) for file in replaced_files)
+        ]
+        return apply_replacements(text, replacements)
 
     def _set_directives(self, text: str, name: str, argument_lists: Sequence[Sequence[str]]) -> str:
         """Return the block with these directives in place of all its directives of that name."""

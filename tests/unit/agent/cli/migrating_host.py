@@ -48,6 +48,7 @@ class FakeServer:
         self.reachable_names: set[str] = set()
         self.ordered: list[str] = []
         self.results: dict[str, str] = {}
+        self.details: dict[str, str] = {}
 
     def answer(self, path: str, params) -> MigrationStatus:
         if path == "" and params.proposal:
@@ -65,6 +66,7 @@ class FakeServer:
             self.selected |= {key: self._order(self.selected[key]) for key in params.keys}
         if path == "/results":
             self.results |= {self.selected[result.key].names[0]: result.outcome for result in params.results}
+            self.details |= {self.selected[result.key].names[0]: result.detail for result in params.results}
         certificates = tuple(self.selected.values()) if self.decision is MigrationState.CONFIRMED else ()
         token = encode_bearer_token("id", "secret") if path == "/token" else ""
         return replace(self.status, state=self.decision, certificates=certificates, token=token)

@@ -133,13 +133,15 @@ def test_replacing_a_certificate_of_certbot_leaves_its_renewal_running(
         " ssl_certificate_key {1}/privkey.pem; # managed by Certbot\n}}\n"
     )
     other_site = block.format("b.test", live / "b.test")
-    nginx_site.write_text(block.format("a.test", live / "a.test-0001") + other_site)
+    proxy_line = f"proxy_ssl_certificate {live}/a.test-0001/fullchain.pem;\n"
+    nginx_site.write_text(proxy_line + block.format("a.test", live / "a.test-0001") + other_site)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
 
     code, output = setup("--yes")
     assert code == 0, output
     assert "clients that support only RSA can no longer connect" in output
     assert "certbot delete" not in output
+    assert f"{nginx_site}:1: replace {live}/a.test-0001/fullchain.pem with {tmp_path}" in output
     assert "setup --stop-old-client" in output
     assert {file.read_text() for file in renewal.iterdir()} == {"[renewalparams]\n"}
     assert nginx_site.read_text().endswith(other_site)
