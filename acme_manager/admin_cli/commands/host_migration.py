@@ -244,12 +244,16 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
 
 def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str], set[str]]:
     """Ask about the unselected certificates and the missing names. Return the selected keys and the dropped names."""
-    selected = [
-        certificate
-        for certificate in certificates
-        if not certificate["obstacle"]
-        and (certificate["selected"] or ask_yes_or_no(f"Also migrate {certificate['names'][0]}?", default=False))
-    ]
+    selectable = [certificate for certificate in certificates if not certificate["obstacle"]]
+    unselected_count = sum(not certificate["selected"] for certificate in selectable)
+    question = f"Also migrate all {unselected_count} unselected certificates? Answer no to choose among them."
+    selected = selectable
+    if not (unselected_count > 1 and ask_yes_or_no(question, default=False)):
+        selected = [
+            certificate
+            for certificate in selectable
+            if certificate["selected"] or ask_yes_or_no(f"Also migrate {certificate['names'][0]}?", default=False)
+        ]
     missing_names = sorted({name for certificate in selected for name in certificate["missing_names"]})
     dropped = {name for name in missing_names if ask_yes_or_no(f"Drop {name}, which is not in DNS?", default=True)}
     return {certificate["key"] for certificate in selected}, dropped
@@ -304,5 +308,8 @@ def _print_migration(migration: JsonObject) -> None:
         print_line(f"{', '.join(certificate['names'])}: {certificate['status']}")
         for line in certificate["detail"].splitlines():
             print_line(f"    {line}")
+    if migration.get("stop_command"):  # a server of 0.5.0 sends no such field
+        print_line("The migration has left the old ACME client running.")
+        print_line(f"Once nothing needs the old files, run on the host: {migration['stop_command']}")
     for warning in migration["warnings"]:
         print_note(warning, "yellow")

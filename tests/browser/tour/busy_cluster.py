@@ -159,11 +159,18 @@ def _receive_proposal(page: Page) -> None:
     page.select_option("[name=issuer]", SHOP["issuer"])
     submit("Get the install command")(page)
     code = re.search(r"/install/([\w-]+)", page.inner_text("#install-command"))[1]
-    site = {"used_by": ["nginx"], "old_client": "certbot", "key_type": "ec256", "stops": ["certbot's renewal"]}
     certificates = [
-        {"key": "wiki", "names": ["wiki.example.test", "old-wiki.example.test"], **site},
-        {"key": "forum", "names": ["forum.example.test"], "unselected_reason": "a deploy hook would stop", **site},
+        {
+            "key": site,
+            "names": [f"{site}.example.test", f"www.{site}.example.test"],
+            "used_by": [f"nginx (/etc/nginx/sites-available/{site}.example.test)"],
+            "old_client": "certbot",
+            "key_type": "rsa2048" if site == "lawyer" else "ec256",
+        }
+        for site in ("bakery", "dentist", "florist", "forum", "garage", "hotel", "lawyer", "museum", "wiki", "yoga")
     ]
+    certificates[3]["unselected_reason"] = "a TLSA record pins the key"
+    certificates[4]["stops"] = ["certbot's certificate garage.example.test will no longer be renewed."]
     proposal = {"certificates": certificates, "searched": ["/etc", "/usr/local/etc"]}
     body = {"code": code, "secret": "s" * 32, "host": "web-7", "proposal": proposal}
     assert page.request.post(urljoin(page.url, "/api/v1/invitation/migration"), data=body).ok
@@ -172,6 +179,11 @@ def _receive_proposal(page: Page) -> None:
 
 def _confirm_proposal(page: Page) -> None:
     _receive_proposal(page)
+    select_all = page.get_by_role("checkbox", name="Select all")
+    select_all.press("Space")
+    assert page.locator("[name=keys]:not(:checked)").count() == 0
+    page.get_by_role("checkbox", name="yoga.example.test").press("Space")
+    assert not select_all.is_checked()
     submit("Migrate the selected certificates")(page)
 
 

@@ -8,7 +8,13 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.domain.hosts.migration import MigrationState, OrderState, ProposedCertificate, SwitchOutcome
+from acme_manager.domain.hosts.migration import (
+    STOP_OLD_CLIENT_COMMAND,
+    MigrationState,
+    OrderState,
+    ProposedCertificate,
+    SwitchOutcome,
+)
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration
@@ -65,6 +71,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `notes`: other changes that the host will make.
     - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
     - `end_reason`: why the state is `ended`.
+    - `stop_command`: the command for the host, if the migration has left a migrated certificate's old client running.
     """
 
     id: str
@@ -83,6 +90,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     searched: tuple[str, ...]
     notes: tuple[str, ...]
     warnings: list[str]
+    stop_command: str
 
 
 def describe_migration(migration: Migration) -> MigrationResponse:
@@ -102,6 +110,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
             f"The host receives the existing key of {shorten_id(reused.key)}, unless the site has another key type."
             for reused in migration.reusable
         ]
+    certificates = [_describe_certificate(migration, proposed, state) for proposed in migration.proposal.certificates]
     return MigrationResponse(
         id=migration.id,
         state=state,
@@ -115,13 +124,17 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         created_by=migration.creator.origin.creator,
         end_reason=end_reason,
         confirmed_by=migration.confirmer.origin.creator if migration.confirmer else "",
-        certificates=[
-            _describe_certificate(migration, proposed, state) for proposed in migration.proposal.certificates
-        ],
+        certificates=certificates,
         searched=migration.proposal.searched,
         notes=migration.proposal.notes,
         warnings=warnings,
+        stop_command=STOP_OLD_CLIENT_COMMAND if any(map(_keeps_old_client, certificates)) else "",
     )
+
+
+def _keeps_old_client(certificate: MigrationCertificateResponse) -> bool:
+    """Return True for a migrated certificate whose host has announced no stop. Agents of 0.5.0 announce each stop."""
+    return certificate.outcome is SwitchOutcome.MIGRATED and bool(certificate.old_client) and not certificate.stops
 
 
 def _predict_challenge(migration: Migration, proposed: ProposedCertificate) -> tuple[str, str]:

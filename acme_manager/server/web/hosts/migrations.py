@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
-from acme_manager.server.actions.hosts.migration_view import describe_migration
+from acme_manager.server.actions.hosts.migration_view import MigrationResponse, describe_migration
 from acme_manager.server.actions.hosts.migrations import (
     MigrationParams,
     choose_migration_issuer,
@@ -24,6 +26,7 @@ from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.features.migrations.record import Migration
 from acme_manager.server.web.access.viewer import reauthenticate_viewer
+from acme_manager.server.web.hosts.proposal_table import build_proposal_table
 from acme_manager.server.web.rendering.forms import Form, form_page, read_authenticated_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page
 
@@ -93,6 +96,8 @@ async def _render_migration(
         "hosts/migration.html",
         viewer,
         migration=described,
+        table=build_proposal_table(described.certificates),
+        selected_keys=_list_selected_keys(described, form, is_submitted=error is not None),
         lan_certificates=await list_unconfirmed_certificates(viewer, issued_keys),
         standard_ports=STANDARD_PORTS,
         form=form,
@@ -102,3 +107,10 @@ async def _render_migration(
         endpoint=current_server_endpoint(),
         failure=error,
     )
+
+
+def _list_selected_keys(migration: MigrationResponse, form: Form, *, is_submitted: bool) -> Sequence[str]:
+    if is_submitted:
+        return form.get_values("keys")
+    selects_all = form.is_checked("select_all")
+    return [certificate.key for certificate in migration.certificates if certificate.selected or selects_all]

@@ -1,6 +1,7 @@
 // Selection of table rows.
 //
-// `<input type="checkbox" data-all="NAME">` selects or clears all checkboxes with that name in its form.
+// `<input type="checkbox" data-all="NAME">` selects or clears all checkboxes with that name in its form, and is checked
+// once the user has selected each of those checkboxes.
 // `<form data-counts="NAME">` shows the number of selected rows in `[data-selected-count]`, and disables its buttons
 // while there are none. The selection is kept while a search or a link shows other rows, and after Back.
 
@@ -44,12 +45,19 @@ function showSelectionCount() {
   }
 }
 
+function showWhetherAllAreSelected(changedField) {
+  const fields = [...(changedField.form?.elements ?? [])];
+  const allBox = fields.find((field) => field.dataset.all === changedField.name);
+  if (allBox) allBox.checked = fields.every((field) => field.name !== changedField.name || field.hidden || field.checked);
+}
+
 document.addEventListener("change", ({ target }) => {
   if (target.dataset.all) {
     for (const field of target.form.elements) {
       if (field.name === target.dataset.all && !field.hidden) field.checked = target.checked;
     }
   }
+  showWhetherAllAreSelected(target);
   saveSelection();
   showSelectionCount();
 });

@@ -33,7 +33,7 @@ PROPOSAL = (propose(SHOP, DEAD), propose(BLOG, unselected_reason="a hook", stops
 
 
 @asynccontextmanager
-async def add_host(options=""):
+async def add_host(options="", proposal=PROPOSAL):
     with capture_logs():
         async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server:
             site = Site(api, server.url)
@@ -41,7 +41,7 @@ async def add_host(options=""):
             assert "keys will be stored on the server" in printed
             assert (f"Confirmed in advance: {SHOP}, {DEAD}" in printed) == ("--names-file" in options)
             host = MigratingHost(api.client, re.search(r"/install/([\w-]+)", printed)[1])
-            await host.submit(*PROPOSAL, searched=["/etc"])
+            await host.submit(*proposal, searched=["/etc"])
             yield site, host
 
 
@@ -96,6 +96,20 @@ async def test_terminal_asks_about_the_exceptions(monkeypatch):
             monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Migrate 2" in question)
         await site.run("host confirm web-7 --no-wait")
         assert await list_selected_names(host) == [[SHOP], [UNFORWARDED]]
+
+
+async def test_terminal_selects_all_with_one_question_and_names_the_stop_command(monkeypatch):
+    proposal = [propose(name, old_client="certbot", unselected_reason="a reason") for name in (SHOP, BLOG)]
+    async with add_host(proposal=proposal) as (site, host):
+        ask = mock.Mock(return_value=True)
+        for module in (host_migration, output):
+            monkeypatch.setattr(module, "can_prompt", lambda: True)
+            monkeypatch.setattr(module, "ask_yes_or_no", ask)
+        await site.run("host confirm web-7 --no-wait")
+        assert (await list_selected_names(host), ask.call_count) == ([[SHOP], [BLOG]], 2)
+        await host.order(SHOP, BLOG)
+        await host.report("migrated", SHOP, BLOG)
+        assert "setup --stop-old-client" in await site.run("host confirm web-7")
 
 
 async def test_host_add_waits_for_the_proposal_and_the_results(monkeypatch):

@@ -1,0 +1,58 @@
+"""The table of a host's proposal, and the command that stops the old client in the results."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
+from tests.unit.server.web.browser import administrator
+
+NEW_SITE = "new.example.com"
+HOOK = "Runs only with these renewals: reload.sh"
+
+
+@asynccontextmanager
+async def open_proposal(*certificates):
+    async with open_api(lookup=make_lookup(NEW_SITE)) as api:
+        host = await MigratingHost.create(api.client)
+        await host.submit(*certificates)
+        yield await administrator(api), host
+
+
+async def test_table_has_a_row_for_each_certificate_and_shared_facts_once():
+    async with open_proposal(
+        propose(SHOP, DEAD, key_type="ec256", old_client="certbot", stops=["shop stops", HOOK]),
+        propose(BLOG, key_type="ec256", old_client="certbot", stops=["blog stops", HOOK]),
+        propose(NEW_SITE, key_type="ec256", unselected_reason="no certificate"),
+    ) as (admin, host):
+        page = await admin.get(f"host-migration?id={host.id}")
+        header, _, blog, new_site = page.root.one("table").all("tr")
+        assert [cell.text for cell in header.all("th")] == ["Selected", "Certificate", "Renewed by", "Notes"]
+        assert "blog stops" in blog.text
+        assert "Not selected by default: no certificate" in new_site.text
+        for fact in ("ec256", "HTTP-01 (", HOOK):
+            assert (page.text.count(fact), fact in page.id("shared-facts").text) == (1, True)
+        assert NEW_SITE not in page.form("host-migration").values["keys"]
+
+        page = await admin.get(page.root.one("form", action="host-migration").one("a")["href"])
+        assert page.form("host-migration").values["keys"] == (SHOP, BLOG, NEW_SITE)
+        await admin.submit(page.form("host-migration"), drop_names=DEAD)
+        selected = (await host.send("status"))["certificates"]
+        assert [certificate["names"] for certificate in selected] == [[SHOP], [BLOG], [NEW_SITE]]
+
+
+@pytest.mark.parametrize(
+    ("fields", "names_command"),
+    [({"old_client": "certbot"}, True), ({"old_client": "certbot", "stops": ["certbot stops"]}, False), ({}, False)],
+)
+async def test_results_name_the_stop_command_if_the_old_client_keeps_running(fields, names_command):
+    async with open_proposal(propose(SHOP, **fields)) as (admin, host):
+        await host.decide("confirm", keys=[SHOP])
+        await host.order(SHOP)
+        assert not (await host.review())["stop_command"]
+        await host.report("migrated", SHOP)
+        assert (STOP_OLD_CLIENT_COMMAND in (await admin.get(f"host-migration?id={host.id}")).text) == names_command
