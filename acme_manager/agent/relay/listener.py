@@ -1,4 +1,8 @@
-"""Accepts challenge requests from untrusted clients. Only the token of a request is passed on."""
+"""Accepts challenge requests from untrusted clients. Only the token of a request is passed on.
+
+A request that the server doesn't answer may be for another ACME client. The relay redirects such a request to the same
+path with a marker, and the web server's route leaves marked requests to the site.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,17 @@ import trio
 
 from acme_manager.agent.relay.upstream import USER_AGENT, RelayResponse
 from acme_manager.common.net.h11_workaround import prevent_header_backtracking
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
 
 IDLE_TIMEOUT_SECONDS = 60.0
 CLIENT_TIMEOUT_SECONDS = 5.0  # for the whole request, and again for the response
 MAX_CONNECTIONS = 512
 _MAX_REQUEST_BYTES = 8192
-# A token is base64url, and has at least 128 bits (RFC 8555 section 8.3).
-_CHALLENGE_TARGET = re.compile(rf"{re.escape(ACME_CHALLENGE_PATH)}([\w-]{{22,256}}|{PROBE_TOKEN})".encode())
+_CHALLENGE_TARGET = re.compile(
+    rf"{re.escape(ACME_CHALLENGE_PATH)}(?P<token>[\w-]+)(?P<marker>\?{re.escape(PASS_MARKER)})?".encode()
+)
+_TOKEN_LENGTHS = range(22, 257)  # a CA's token is base64url, and has at least 128 bits (RFC 8555 section 8.3)
+_NO_CHALLENGE = RelayResponse(HTTPStatus.NOT_FOUND, b"this is not the URL of an ACME challenge\n")
 
 
 class RelayListener:
@@ -68,17 +75,25 @@ class RelayListener:
             await stream.send_all(_encode_response(connection, response))
 
     async def _answer(self, request: h11.Request) -> RelayResponse:
-        headers = dict(request.headers)
         target = _CHALLENGE_TARGET.fullmatch(request.target)
+        token = target["token"].decode() if target else ""
+        response = await self._ask_server(request, token)
+        # A marked request has come through a route that leaves nothing to a site, or the relay has port 80 itself.
+        if target is None or target["marker"] or token == PROBE_TOKEN or response.status is HTTPStatus.OK:
+            return response
+        return RelayResponse(HTTPStatus.TEMPORARY_REDIRECT, b"", location=f"{ACME_CHALLENGE_PATH}{token}?{PASS_MARKER}")
+
+    async def _ask_server(self, request: h11.Request, token: str) -> RelayResponse:
+        headers = dict(request.headers)
         if request.method != b"GET":
             return RelayResponse(HTTPStatus.METHOD_NOT_ALLOWED, b"")
         if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
             return RelayResponse(HTTPStatus.BAD_REQUEST, b"a challenge request has no body\n")
-        if target is None:
-            return RelayResponse(HTTPStatus.NOT_FOUND, b"this is not the URL of an ACME challenge\n")
+        if len(token) not in _TOKEN_LENGTHS and token != PROBE_TOKEN:
+            return _NO_CHALLENGE
         if headers.get(b"user-agent") == USER_AGENT:  # the server's own reverse proxy has a route to this relay
             return RelayResponse(HTTPStatus.LOOP_DETECTED, b"")
-        return await self._fetch(target[1].decode())
+        return await self._fetch(token)
 
 
 async def _receive_request(stream: trio.SocketStream, connection: h11.Connection) -> h11.Request | None:
@@ -101,5 +116,7 @@ def _encode_response(connection: h11.Connection, response: RelayResponse) -> byt
         ("Allow", "GET"),
         ("Connection", "close"),
     ]
+    if response.location:
+        headers.append(("Location", response.location))
     head = h11.Response(status_code=response.status, reason=response.status.phrase, headers=headers)
     return connection.send(head) + connection.send(h11.Data(response.body))

@@ -14,12 +14,12 @@ import trio
 
 from acme_manager.agent.relay.settings import RelaySettings, read_relay_settings
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
 from acme_manager.common.net.pool import ProxyAwareHttpTransport, read_response_body
 
 _log = structlog.get_logger(__name__)
 USER_AGENT = b"acme-manager-relay"
-_TIMEOUT_SECONDS = 8.0  # CAs wait for about 10 s
+_TIMEOUT_SECONDS = 4.0  # CAs wait for about 10 s, and a site that redirects to HTTPS can ask the relay twice
 _TIMEOUT_AFTER_NOT_FOUND_SECONDS = 1.0
 _MAX_CONNECTIONS_PER_NODE = 8
 _IDLE_CONNECTION_SECONDS = 5.0
@@ -33,6 +33,7 @@ class RelayResponse(NamedTuple):
     status: HTTPStatus
     body: bytes
     content_type: str = "text/plain"
+    location: str = ""
 
 
 _NO_SERVER = RelayResponse(HTTPStatus.BAD_GATEWAY, b"the relay has no answer from the server\n")
@@ -110,7 +111,10 @@ class ChallengeFetcher:
 
 async def _request_challenge(transport: httpx.AsyncBaseTransport, url: str, token: str) -> RelayResponse:
     """Return the responder's answer. Raises httpx.TransportError, also for other answers, such as a proxy's page."""
-    request = httpx.Request("GET", f"{url}{ACME_CHALLENGE_PATH}{token}", headers={b"User-Agent": USER_AGENT})
+    # The marker gets the request through a reverse proxy in front of the server that has a challenge route itself.
+    request = httpx.Request(
+        "GET", f"{url}{ACME_CHALLENGE_PATH}{token}?{PASS_MARKER}", headers={b"User-Agent": USER_AGENT}
+    )
     response = await transport.handle_async_request(request)
     body = await read_response_body(response, _MAX_RESPONSE_BYTES) or b""
     if response.status_code == HTTPStatus.OK and re.fullmatch(re.escape(token.encode()) + _KEY_THUMBPRINT, body):

@@ -414,7 +414,9 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
         certificate files.
         """
         before, after = self.read_saved_copies(path)
-        reverted_text = revert_text_change(strip_routes(before or ""), strip_routes(after or ""), text)
+        reverted_text = revert_text_change(before or "", after or "", text)
+        if reverted_text is None:  # the challenge routes may have changed since
+            reverted_text = revert_text_change(*map(strip_routes, (before or "", after or "", text)))
         if reverted_text is not None:
             return reverted_text
         if any(certificate_file in text for certificate_file in self.metadata.uses):
@@ -540,17 +542,17 @@ def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
 def compute_web_server_undo_edits(setups: Sequence[UndoableHostSetup]) -> Sequence[ConfigFileEdit]:
     """Return the edits that revert these setups, most recent first, in the web server's files. Raises Conflict.
 
-    The edited files also lose their challenge routes, which may have changed since. `restore_routes` adds them again.
+    The edited files can lose their challenge routes. `restore_routes` adds the routes again.
     """
     edits = []
     for file in dict.fromkeys(file for setup in setups for file in setup.metadata.edited):
         path = Path(file)
         current_text = read_text_losslessly(path) if path.exists() else ""
-        text = strip_routes(current_text)
+        text = current_text
         for setup in setups:
             if file in setup.metadata.edited:
                 text = setup.revert_web_server_file(path, text)
-        if text != strip_routes(current_text):
+        if text != current_text:
             edits.append(ConfigFileEdit(path=path, before=current_text, after=text))
     return edits
 

@@ -243,7 +243,7 @@ class _Preprocessor:
         elif directive.name != "use":
             paths = self.files.expand(self.server_root / argument)
             paths = [path for path in paths if directive.name == "include" or self.files.exists(path)]
-            if paths:
+            if paths or "*" in argument:  # a pattern is a reference even before it has a match
                 self._record_reference(directive)
             for path in paths:
                 yield from self._include(path)

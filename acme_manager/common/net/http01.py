@@ -3,3 +3,5 @@
 ACME_CHALLENGE_PATH = "/.well-known/acme-challenge/"  # CAs fetch this without TLS (RFC 8555 section 8.3)
 PROBE_TOKEN = "is-this-acme-manager"  # noqa: S105 not a secret
 """No CA issues this token, so every node answers with its own not-found error."""
+PASS_MARKER = "acme-manager=pass"  # noqa: S105 not a secret
+"""The query of a challenge request that a route leaves to the site, instead of sending the request to the relay."""

@@ -1,8 +1,8 @@
-"""Real web servers send the challenges of routed names to the relay, and answer everything else as before."""
+"""Real web servers send every challenge to the relay, and answer everything that the server doesn't as before."""
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 
 import httpx
@@ -17,24 +17,27 @@ from acme_manager.agent.setup.agent_files import (
     list_undoable_setups,
     record_changes_for_undo,
 )
-from acme_manager.agent.setup.challenges import route_check, routes
+from acme_manager.agent.setup.challenges import apache, route_check, routes
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+from tests.integration.agent.old_routes import OLD_ROUTES
 from tests.integration.agent.web_server import NAME, WebServer, output_of
 from tests.support.loopback_address import ADDRESS, reserve_address
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.self_signed import write_certificate
 
-STAYING = "staying.example.test"  # shares the sites of NAME
+ALIAS = "alias.example.test"  # shares the sites of NAME
+STANDALONE = "standalone.example.test"  # has a site that passes challenges to a client's own listener
+REWRITING = "rewriting.example.test"  # the same, with a rewrite rule
 PLAIN = "plain.example.test"  # has a site on port 80, with a webroot
 UNLISTED = "mail.example.test"  # has only the default site
-ROUTED = [NAME, PLAIN, UNLISTED]
+ROUTED = [NAME, PLAIN, UNLISTED, STANDALONE, REWRITING]
 TOKEN = "t" * 43
 CHALLENGE = ACME_CHALLENGE_PATH + TOKEN
-WEBROOT_CHALLENGE = ACME_CHALLENGE_PATH + "w" * 43
+OTHER_CHALLENGE = ACME_CHALLENGE_PATH + "w" * 43
 NGINX = r"""user root;
 pid FOLDER/pid;
 events {}
@@ -53,12 +56,12 @@ server {
         return 301 https://$host$request_uri;
     } # managed by Certbot
     listen ADDRESS:80;
-    server_name shop.example.test staying.example.test;
+    server_name shop.example.test alias.example.test;
     return 404; # managed by Certbot
 }
 server { # the shop
     listen ADDRESS:443 ssl;
-    server_name shop.example.test staying.example.test;
+    server_name shop.example.test alias.example.test;
     ssl_certificate FOLDER/old.pem;
     ssl_certificate_key FOLDER/old.pem;
     auth_basic shop;
@@ -71,6 +74,17 @@ server {
     listen ADDRESS:80;
     server_name plain.example.test;
     root FOLDER;
+}
+server {
+    listen ADDRESS:80;
+    server_name standalone.example.test;
+    location / { proxy_pass http://ADDRESS:8888; }
+}
+server {
+    listen ADDRESS:80;
+    server_name rewriting.example.test;
+    rewrite ^ /x$uri;
+    location /x/ { proxy_pass http://ADDRESS:8888/; }
 }
 }
 """
@@ -86,7 +100,7 @@ Listen ADDRESS:443
 </VirtualHost>
 <VirtualHost ADDRESS:80>
     ServerName shop.example.test
-    ServerAlias staying.example.test
+    ServerAlias alias.example.test
     RewriteEngine on
     RewriteCond %{SERVER_NAME} =shop.example.test
     RewriteRule ^ https://%{SERVER_NAME}%{REQUEST_URI} [END,NE,R=permanent]
@@ -94,7 +108,7 @@ Listen ADDRESS:443
 </VirtualHost>
 <VirtualHost ADDRESS:443>
     ServerName shop.example.test
-    ServerAlias staying.example.test
+    ServerAlias alias.example.test
     SSLEngine on
     SSLCertificateFile FOLDER/old.pem
     ProxyErrorOverride on
@@ -107,10 +121,22 @@ Listen ADDRESS:443
     <LocationMatch "/\.">
         Require all denied
     </LocationMatch>
+    <LocationMatch "/w+$">
+        Require all granted
+    </LocationMatch>
 </VirtualHost>
 <VirtualHost ADDRESS:80>
     ServerName plain.example.test
     DocumentRoot FOLDER
+</VirtualHost>
+<VirtualHost ADDRESS:80>
+    ServerName standalone.example.test
+    ProxyPass /.well-known/acme-challenge/ http://ADDRESS:8888/.well-known/acme-challenge/
+</VirtualHost>
+<VirtualHost ADDRESS:80>
+    ServerName rewriting.example.test
+    RewriteEngine on
+    RewriteRule ^/\.well-known/.* http://ADDRESS:8888$0 [P]
 </VirtualHost>
 """
 APACHE_MODULES = "".join(
@@ -133,11 +159,12 @@ frontend plain
     redirect scheme https if { hdr(host) shop.example.test }
     use_backend certbot if { path_beg /.well-known/acme-challenge/ }
 backend certbot
-    http-request return status 200 content-type text/plain string standalone
+    server client ADDRESS:8888 no-send-proxy
 listen secure
     bind ADDRESS:443 ssl crt FOLDER/old.pem
-    http-request deny if { path_beg /. }
-    http-request auth
+    http-request deny if { path_end tt }
+    http-request auth unless { path_end ww }
+    default_backend certbot
 """
 CONFIGS = {
     "nginx": NGINX,
@@ -146,20 +173,34 @@ CONFIGS = {
 }
 
 
+def add_old_route(kind):
+    config = CONFIGS[kind]
+    for successor, lines in OLD_ROUTES[kind].items():
+        marked = f"# BEGIN acme-manager challenge route\n{lines}# END acme-manager challenge route\n"
+        config = config.replace(successor, marked + successor, 1)
+    return config
+
+
 class Host:
     """A web server on ports 80 and 443."""
 
     def __init__(self, kind, folder, monkeypatch, config=""):
         self.server = WebServer(kind, folder, monkeypatch)
         self.driver = self.server.module.WEB_SERVER
-        self.original = config or CONFIGS[kind]
-        for placeholder, value in {"ADDRESS": ADDRESS, "PORT": self.server.port, "FOLDER": folder}.items():
-            self.original = self.original.replace(placeholder, str(value))
-        self.server.config.write_text(self.original)
-        write_certificate(folder / "old.pem", "ECDSA", [NAME, STAYING])
+        self.folder = folder
+        self.original = self.write_config(config or CONFIGS[kind])
+        write_certificate(folder / "old.pem", "ECDSA", [NAME, ALIAS])
         (folder / ACME_CHALLENGE_PATH[1:]).mkdir(parents=True)
-        (folder / WEBROOT_CHALLENGE[1:]).write_text("webroot")
+        (folder / OTHER_CHALLENGE[1:]).write_text("other client")
         monkeypatch.setattr(routes, "require_main_file_in_use", lambda _: None)  # other tests run web servers too
+        monkeypatch.setattr(apache, "_ROUTE_FOLDER", folder / "acme-manager")
+        monkeypatch.setattr(apache, "ROUTE_LINES", [f"IncludeOptional {folder}/acme-manager/challenge-route*.conf"])
+
+    def write_config(self, template):
+        for placeholder, value in {"ADDRESS": ADDRESS, "PORT": self.server.port, "FOLDER": self.folder}.items():
+            template = template.replace(placeholder, str(value))
+        self.server.config.write_text(template)
+        return template
 
     def change_routes(self, **arguments):
         change = routes.plan_routes(self.driver, **arguments)
@@ -175,60 +216,111 @@ class Host:
                 return RelayResponse(HTTPStatus.OK, b"relayed")
             return RelayResponse(HTTPStatus.NOT_FOUND, str(ChallengeNotFound(token)).encode())
 
+        async def answer_as_certbot(stream):
+            """Compare the whole request target, as certbot's listener does."""
+            with suppress(trio.BrokenResourceError):
+                is_known = f" {OTHER_CHALLENGE} ".encode() in await stream.receive_some()
+                await stream.send_all(
+                    b"HTTP/1.0 200 OK\r\n\r\nother client" if is_known else b"HTTP/1.0 404 No\r\n\r\n"
+                )
+
         if reason := why_no_hosts():  # the ports need root
             pytest.skip(reason)
         async with reserve_address(), self.server.running(), trio.open_nursery() as nursery:
             host, port = RELAY_ADDRESS
             nursery.start_soon(RelayListener(fetch).serve_until_idle, await trio.open_tcp_listeners(port, host=host))
+            nursery.start_soon(
+                trio.serve_listeners, answer_as_certbot, await trio.open_tcp_listeners(8888, host=ADDRESS)
+            )
             yield
             nursery.cancel_scope.cancel()
 
 
 def write_edits(edits):
     for edit in edits:
+        edit.path.parent.mkdir(exist_ok=True)
         edit.path.write_text(edit.after)
+        if not edit.after:
+            edit.path.unlink()
 
 
 async def get(scheme, host, path):
+    """Return the status and the body, after following redirects within the site as a CA does."""
+    url = httpx.URL(f"{scheme}://{host}{path}")
     transport = httpx.AsyncHTTPTransport(verify=False, retries=5)  # a web server opens its ports one by one
     async with httpx.AsyncClient(transport=transport, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
-        sni = {"sni_hostname": host.partition(":")[0]}
-        response = await client.get(f"{scheme}://{ADDRESS}{path}", headers={"Host": host}, extensions=sni)
-    return response.status_code, response.text
+        for _ in range(5):
+            options = {"headers": {"Host": host}, "extensions": {"sni_hostname": url.host}}
+            response = await client.get(url.copy_with(host=ADDRESS), **options)
+            target = url.join(response.headers.get("Location", ""))
+            if not response.is_redirect:
+                return response.status_code, response.text
+            if target.host != url.host:
+                return response.status_code, f"{target.host}{target.path}"
+            url = target
+    pytest.fail(f"{url} is redirected too often")
 
 
-async def read_unrouted_responses():
-    requests = [(STAYING, CHALLENGE), (STAYING, WEBROOT_CHALLENGE), (NAME, "/"), (NAME, f"{CHALLENGE}/a")]
-    return [await get(scheme, *request) for scheme in ("http", "https") for request in requests]
+async def read_other_responses():
+    paths = [OTHER_CHALLENGE, f"{ACME_CHALLENGE_PATH}test", f"{CHALLENGE}/a", f"{CHALLENGE}?a", "/"]
+    sites = [("https", NAME), *(("http", name) for name in (ALIAS, *ROUTED))]
+    return {(*site, path): await get(*site, path) for site in sites for path in paths}
 
 
 @pytest.mark.parametrize("kind", CONFIGS)
-async def test_route_takes_only_the_challenges_of_its_names(kind, tmp_path, monkeypatch):
+async def test_route_answers_for_every_name_of_a_site_and_takes_nothing_away(kind, tmp_path, monkeypatch):
     host = Host(kind, tmp_path, monkeypatch)
     async with host.running():
-        before = await read_unrouted_responses()
+        before = await read_other_responses()
         assert await get("https", NAME, CHALLENGE) != (200, "relayed")
-        webroot_response = await get("http", PLAIN, WEBROOT_CHALLENGE)
-    host.change_routes(add=[PLAIN], webroots=[(PLAIN, tmp_path)])
+    for name in (NAME, PLAIN, STANDALONE, REWRITING):
+        assert before["http", name, OTHER_CHALLENGE] == (200, "other client"), name
+    host.change_routes(add=[PLAIN])
+    only_plain = host.server.config.read_text()
     change = host.change_routes(add=ROUTED)
-    assert routes.list_routed_names(host.driver) == set(ROUTED)
     async with host.running():
         assert await trio.to_thread.run_sync(route_check.find_unrouted_names, ROUTED, change) == {}
-        assert await read_unrouted_responses() == before
-        for scheme, name in [("https", NAME), ("http", f"{PLAIN}:80"), ("http", UNLISTED.upper())]:
-            assert await get(scheme, name, CHALLENGE) == (200, "relayed")
+        assert await read_other_responses() == before
+        for name in (NAME, ALIAS, f"{PLAIN}:80", UNLISTED.upper(), STANDALONE):
+            assert await get("http", name, CHALLENGE) == (200, "relayed")
+        assert await get("https", ALIAS, CHALLENGE) == (200, "relayed")
+        assert PROBE_TOKEN in (await get("http", ALIAS, ACME_CHALLENGE_PATH + PROBE_TOKEN))[1]
         if kind == "haproxy":
-            assert "can no longer validate" in change.warnings[0]
             output_of(*host.server.command, "-c", "-dW")  # fails on warnings
-        else:
-            assert await get("http", NAME, CHALLENGE) == (200, "relayed")
-            assert await get("http", PLAIN, WEBROOT_CHALLENGE) == webroot_response
-        monkeypatch.setattr(route_check, "RELOAD_TIMEOUT_SECONDS", 0.3)
-        assert list(await trio.to_thread.run_sync(route_check.find_unrouted_names, [STAYING], change)) == [STAYING]
+    assert not host.change_routes(remove=[NAME], keep=[ALIAS]).edits
+    host.change_routes(remove=ROUTED, keep=[PLAIN])
+    assert host.server.config.read_text() == only_plain
     host.change_routes(remove=[PLAIN])
-    assert routes.list_routed_names(host.driver) == {NAME, UNLISTED}
-    host.change_routes(remove=ROUTED)
     assert host.server.config.read_text() == host.original
+    assert not routes.has_route(host.driver)
+
+
+@pytest.mark.parametrize("kind", CONFIGS)
+async def test_route_of_an_earlier_release_works_until_the_next_change_replaces_it(kind, tmp_path, monkeypatch):
+    host = Host(kind, tmp_path, monkeypatch)
+    expected = routes.plan_routes(host.driver, add=[NAME, PLAIN]).edits
+    host.write_config(add_old_route(kind))
+    assert routes.has_route(host.driver)
+    async with host.running():
+        assert await get("http", PLAIN, CHALLENGE) == (200, "relayed")
+        assert (await get("http", PLAIN, OTHER_CHALLENGE))[0] == 404
+    host.change_routes(add=[NAME])
+    assert [edit.path.read_text() for edit in expected] == [edit.after for edit in expected]
+
+
+@pytest.mark.parametrize("kind", ["nginx", "apache2"])
+async def test_template_can_have_the_line_without_the_file_and_beside_an_old_route(kind, tmp_path, monkeypatch):
+    host = Host(kind, tmp_path, monkeypatch)
+    line = routes.format_manual_route(host.driver, [PLAIN]).splitlines()[1]
+    template = host.write_config("# Ansible managed\n" + add_old_route(kind).replace("# BEGIN", f"{line}\n# BEGIN"))
+    async with host.running():
+        assert await get("http", PLAIN, CHALLENGE) == (200, "relayed")
+    host.change_routes(add=[PLAIN])
+    async with host.running():
+        assert await get("http", PLAIN, CHALLENGE) == (200, "relayed")
+    host.change_routes(remove=[PLAIN])
+    assert host.server.config.read_text() == template
+    assert not routes.has_route(host.driver)
 
 
 async def test_apache_without_virtual_hosts_gets_the_route(tmp_path, monkeypatch):
@@ -236,6 +328,8 @@ async def test_apache_without_virtual_hosts_gets_the_route(tmp_path, monkeypatch
     host.change_routes(add=[NAME])
     async with host.running():
         assert await get("http", NAME, CHALLENGE) == (200, "relayed")
+    host.change_routes(remove=[NAME])
+    assert host.server.config.read_text() == host.original
 
 
 @pytest.mark.parametrize("is_route_first", [True, False])
@@ -243,20 +337,20 @@ async def test_apache_without_virtual_hosts_gets_the_route(tmp_path, monkeypatch
 @pytest.mark.parametrize("kind", CONFIGS)
 async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, tmp_path, monkeypatch):
     host = Host(kind, tmp_path, monkeypatch)
-    (only_route,) = routes.plan_routes(host.driver, add=ROUTED).edits
+    only_route = routes.plan_routes(host.driver, add=ROUTED).edits[-1]
     file = tmp_path / "agent/new.pem"
-    names = [NAME, STAYING] if name == NAME else [name]
+    names = [NAME, ALIAS] if name == NAME else [name]
     write_certificate(file, "ECDSA", names)
     metadata = HostSetupMetadata(
         name=name, web_server=kind, own=[], edited=[str(host.server.config)], uses=[str(file)], was_enabled=False
     )
-    host.change_routes(add=[name, STAYING] if is_route_first else [])
+    host.change_routes(add=[name, ALIAS] if is_route_first else [])
     with record_changes_for_undo(tmp_path / "undo", metadata):
         assert host.server.apply(host.server.describe(file, "ECDSA", names)).edits
     if is_route_first:
         async with host.running():
             assert await get("https", name, CHALLENGE) == (200, "relayed")
-    host.change_routes(add=ROUTED, remove=[STAYING])
+    host.change_routes(add=ROUTED)
     edits = compute_web_server_undo_edits(list_undoable_setups(tmp_path / "undo"))
     write_edits(routes.restore_routes(host.driver, edits))
     assert host.server.config.read_text() == only_route.after
@@ -268,6 +362,7 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
         ("nginx", "user root;", "# Ansible managed", "another program generates"),
         ("nginx", ":80", ":81", "no site listens on port 80"),
         ("nginx", "# the shop", "# BEGIN acme-manager challenge route", "lacks its BEGIN or END"),
+        ("nginx", "alias.example.test;", "~^(.+)[.]shop$; set $customer $1;", "numbered captures"),
         ("apache2", "RewriteEngine on", "RewriteEngine off", "no `RewriteEngine on` of its own"),
         ("haproxy", "mode http", "mode tcp", "no frontend with `mode http`"),
     ],
@@ -275,15 +370,13 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
 def test_site_that_cannot_be_edited_is_left_out(kind, old, new, reason, tmp_path, monkeypatch):
     host = Host(kind, tmp_path, monkeypatch, CONFIGS[kind].replace(old, new))
     change = routes.plan_routes(host.driver, add=[NAME])
-    assert not change.edits
+    assert host.server.config not in [edit.path for edit in change.edits]
     assert reason in change.left_out[NAME]
 
 
 def test_new_route_never_drops_an_existing_route(tmp_path, monkeypatch):
-    host = Host("apache2", tmp_path, monkeypatch)
-    host.change_routes(add=[PLAIN])
-    config = host.server.config
-    config.write_text(config.read_text().replace("DocumentRoot", "RewriteRule ^/a /b\nDocumentRoot"))
+    config = add_old_route("apache2").replace("DocumentRoot", "RewriteRule ^/a /b\nDocumentRoot")
+    host = Host("apache2", tmp_path, monkeypatch, config)
     change = routes.plan_routes(host.driver, add=[NAME])
     assert not change.edits
     assert f"{PLAIN} would lose its challenge route" in change.left_out[NAME]
@@ -296,27 +389,21 @@ def test_route_does_not_make_a_rejecting_default_site_a_catch_all(tmp_path, monk
     assert [site.is_catch_all for site in sites if site.default_addresses] == [False]
 
 
-def test_special_characters_never_reach_the_configuration(tmp_path, monkeypatch):
-    names = ["*.example.test", "a;b", NAME]
-    driver = Host("nginx", tmp_path, monkeypatch).driver
-    change = routes.plan_routes(driver, add=names, webroots=[(NAME, tmp_path / "a;b")])
-    assert (change.edits, list(change.left_out)) == ([], names)
-
-
+@pytest.mark.parametrize("server_url", ["", "https://127.0.0.1:402"])
 @pytest.mark.parametrize(
     ("kind", "template"),
     [
         ("nginx", NGINX.replace("    if ($host", "LINES\n    if ($host")),
-        ("apache2", CONFIGS["apache2"].replace("    RewriteEngine", "LINES\n    RewriteEngine")),
+        ("apache2", CONFIGS["apache2"].replace("    RewriteEngine", "LINES\n    RewriteEngine", 1)),
         ("haproxy", HAPROXY.partition(".if")[0] + "LINES\n"),
         ("caddy", "{\nadmin off\ndefault_bind ADDRESS\n}\nLINES\nhttp://:PORT {\nbind 127.0.0.1\n}\n"),
     ],
     ids=[*CONFIGS, "caddy"],
 )
-async def test_printed_lines_work(kind, template, tmp_path, monkeypatch):
-    host = Host(kind, tmp_path, monkeypatch, template)
-    text = routes.format_manual_route(host.driver, [NAME, PLAIN])
-    assert text == routes.format_manual_route(host.driver, [NAME, PLAIN], "https://127.0.0.1:402")
-    host.server.config.write_text(host.original.replace("LINES", "\n".join(text.splitlines()[1:-1])))
+async def test_printed_lines_work(kind, template, server_url, tmp_path, monkeypatch):
+    host = Host(kind, tmp_path, monkeypatch, template.replace("LINES", ""))
+    write_edits(edit for edit in routes.plan_routes(host.driver, add=[NAME]).edits if edit.path != host.server.config)
+    text = routes.format_manual_route(host.driver, [NAME, PLAIN], server_url)
+    host.write_config(template.replace("LINES", "\n".join(text.splitlines()[1:-1])))
     async with host.running():
         assert await get("http", NAME, CHALLENGE) == (200, "relayed")

@@ -2,45 +2,70 @@
 
 The first `RewriteRule` of a virtual host precedes its other rules, and any `Redirect`, `Alias` or `ProxyPass`. An `If`
 section is merged last, and so lifts the site's access rules, but only for requests that go to the relay.
+
+certbot's own listener rejects a request with the marker. A rule that removed the marker at the top of the site would
+skip either the site's rewrite rules or its `Alias` and `ProxyPass`. The marker is therefore removed only after the site
+has decided to proxy the request.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from msgspec.structs import replace
 
+from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import (
     CHALLENGE_PATTERN,
-    Route,
+    RELAY_UPSTREAM,
+    ROUTE_FILE_PATTERN,
     RoutePlacement,
-    format_host_pattern,
-    format_route_comments,
+    RouteRequest,
 )
-from acme_manager.agent.setup.challenges.sites import place_route_in_sites
+from acme_manager.agent.setup.challenges.sites import RoutedSites, RouteFile
 from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTP_PORT, Directive, list_arguments, split_host_and_port
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER
 
 _MODULES = ("proxy", "proxy_http", "rewrite")
 INSTRUCTION = (
-    f"Enable the modules {', '.join(_MODULES)}. Add these lines at the top of the virtual hosts that answer for these "
-    "names on ports 80 and 443"
+    f"Enable the modules {', '.join(_MODULES)}. Add the following at the top of the virtual hosts that answer for "
+    "these names on ports 80 and 443"
 )
+_ROUTE_FOLDER = Path("/etc/acme-manager-apache")  # a relative path would start at /srv/www on SUSE
+ROUTE_LINES: Sequence[str] = (f"IncludeOptional {_ROUTE_FOLDER / ROUTE_FILE_PATTERN}",)
+_RELAY_URL = f"http://{RELAY_UPSTREAM}{ACME_CHALLENGE_PATH}"
+_RULES = f"""\
+<IfModule mod_rewrite.c>
+<IfModule mod_proxy_http.c>
+    RewriteEngine on
+    RewriteCond %{{QUERY_STRING}} =""
+    RewriteRule ^{CHALLENGE_PATTERN}$ {_RELAY_URL}$1 [P]
+    <If "%{{REQUEST_FILENAME}} -strmatch 'proxy:{_RELAY_URL}*'">
+        Require all granted
+        ProxyErrorOverride off
+    </If>
+    <ElseIf "%{{REQUEST_FILENAME}} =~ /^proxy:/ && %{{QUERY_STRING}} == '{PASS_MARKER}'">
+        Options +FollowSymLinks
+        RewriteEngine on
+        RewriteRule ^proxy:(\\w+://[^?]+{CHALLENGE_PATTERN})(\\?.*)?$ $1 [P,QSD]
+    </ElseIf>
+</IfModule>
+</IfModule>
+"""
 
 
-def format_route(route: Route) -> Sequence[str]:
-    """Return the lines for a virtual host."""
-    target = f"http://{route.upstream}{ACME_CHALLENGE_PATH}"
-    *conditions, last_condition = (f"RewriteCond %{{HTTP_HOST}} {format_host_pattern(name)}$" for name in route.names)
+def format_direct_forwarding(names: Sequence[str], upstream: str) -> Sequence[str]:
+    """Return the lines for a virtual host that send all challenges of these names to the server."""
+    target = f"http://{upstream}{ACME_CHALLENGE_PATH}"
+    hosts = "|".join(name.replace(".", "[.]") for name in names)
     return [
         "RewriteEngine on",
-        *(f"RewriteCond {webroot}%{{REQUEST_URI}} !-f" for webroot in route.webroot_folders),
-        *(f"{condition} [NC,OR]" for condition in conditions),
-        f"{last_condition} [NC]",
-        f"RewriteRule ^{CHALLENGE_PATTERN} {target}$1 [P]",
+        f"RewriteCond %{{HTTP_HOST}} ^({hosts})(:[0-9]+)?$ [NC]",
+        f"RewriteRule ^{CHALLENGE_PATTERN}$ {target}$1 [P]",
         f"<If \"%{{REQUEST_FILENAME}} -strmatch 'proxy:{target}*'\">",
         "    Require all granted",
         "    ProxyErrorOverride off",
@@ -48,25 +73,48 @@ def format_route(route: Route) -> Sequence[str]:
     ]
 
 
-def place_route(files: ConfigFiles, route: Route) -> RoutePlacement:
+def has_route(files: FilesWithoutMarkedLines) -> bool:
+    """Return True if the configuration has a route to the relay."""
+    return files.has_marked_lines or files.exists(_describe_route_file().path)
+
+
+def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RoutePlacement:
     """Return where the route goes. Raises WebServerRefused, WebConfigUnreadable and HostCommandFailed."""
-    directives, server_root = apache.read_configuration(files)
-    sites = [
-        replace(site, obstacle=site.obstacle or _explain_disabled_rules(site.block.children))
-        for site in apache.list_editable_sites(files, directives, server_root)
-    ]
+    directives, _ = apache.read_configuration(files)
+    sites = _read_sites(files)
+    earlier = _read_sites(ConfigFiles()) if files.edits else sites
     ports = {split_host_and_port(address, 0)[1] for address in list_arguments(directives, "listen")}
-    if HTTP_PORT in ports and not any(site.http_addresses for site in sites):
-        placement = _place_in_main_server(files, route, directives)
+    if HTTP_PORT in ports and not sites.has_http_site:
+        placement = RoutePlacement()
+        if not request.needs_relay:
+            _remove_from_main_server(files, sites, placement)
+        elif (request.add or earlier.has_global_route) and not sites.has_global_route:
+            _place_in_main_server(files, directives, placement)
     else:
-        placement = place_route_in_sites(files, route, sites, apache.index_sites, format_route)
-    if placement.insertions:
+        placement = sites.place_route(request)
+        sites.restore_lines(placement, earlier, [edit.path for edit in files.edits])
+    placement.route_file_edits = _describe_route_file().plan_edits(files, is_needed=request.needs_relay)
+    if set(request.add) - set(placement.left_out):
         placement.modules = apache.list_modules_to_enable(_MODULES)
     return placement
 
 
-def _place_in_main_server(files: ConfigFiles, route: Route, directives: Sequence[Directive]) -> RoutePlacement:
-    """Add the route outside the virtual hosts, where Red Hat's default configuration serves port 80."""
+def _describe_route_file() -> RouteFile:
+    return RouteFile(folder=_ROUTE_FOLDER, rules=_RULES, include_line=ROUTE_LINES[0])
+
+
+def _read_sites(files: ConfigFiles) -> RoutedSites:
+    sites = [
+        replace(site, obstacle=site.obstacle or _explain_disabled_rules(site.block.children))
+        for site in apache.list_editable_sites(files, *apache.read_configuration(files))
+    ]
+    assert apache.WEB_SERVER.read_sites is not None
+    references = apache.WEB_SERVER.read_sites(files).references
+    return RoutedSites(files, _describe_route_file(), sites, references, apache.index_sites)
+
+
+def _place_in_main_server(files: ConfigFiles, directives: Sequence[Directive], placement: RoutePlacement) -> None:
+    """Add the line outside the virtual hosts, where Red Hat's default configuration serves port 80."""
     path = apache.WEB_SERVER.locate_main_file()
     text = files.read_text(path)
     obstacle = explain_generated_file(path, text) or _explain_disabled_rules(directives)
@@ -74,9 +122,12 @@ def _place_in_main_server(files: ConfigFiles, route: Route, directives: Sequence
         raise WebServerRefused(obstacle)
     if list_arguments(directives, "rewriterule"):
         raise WebServerRefused("port 80 has no virtual host, and the route must precede the global rewrite rules")
-    placement = RoutePlacement()
-    placement.insert(path, text, len(text), [*format_route_comments(route), *format_route(route)])
-    return placement
+    placement.insert(path, text, len(text), ROUTE_LINES)
+
+
+def _remove_from_main_server(files: ConfigFiles, sites: RoutedSites, placement: RoutePlacement) -> None:
+    path = apache.WEB_SERVER.locate_main_file()
+    sites.remove_line(placement, path, 0, len(files.read_text(path)))
 
 
 def _explain_disabled_rules(directives: Sequence[Directive]) -> str:

@@ -2,22 +2,24 @@
 
 `http-request allow` skips a frontend's other `http-request` rules, such as redirects and authentication, and the first
 `use_backend` wins. Both rules have the same condition, so a request that skips the rules can only reach the relay.
+The condition is a variable, because a marked request loses its marker, which certbot's own listener would reject.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
+from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import (
+    BEGIN_MARKER,
     CHALLENGE_PATTERN,
-    Route,
+    END_MARKER,
+    RELAY_UPSTREAM,
     RoutePlacement,
-    format_host_pattern,
-    format_route_comments,
+    RouteRequest,
 )
 from acme_manager.agent.setup.web_servers import haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
-from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     list_enabled_sections,
     list_http_binds,
@@ -25,37 +27,59 @@ from acme_manager.agent.web_config.haproxy import (
     parse_haproxy_config,
 )
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, list_arguments
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER
 
 INSTRUCTION = (
     "Add each rule to the frontends for ports 80 and 443, before the other rules of its kind. Add the backend at the "
     "end of the file"
 )
-_NAME = "acme-manager-challenge"  # of the ACL and of the backend
-_CONDITION = f"if {{ path_beg {ACME_CHALLENGE_PATH} }} {_NAME}"
+_NAME = "acme-manager-challenge"  # of the backend
+_IS_CHALLENGE = f"{{ path_reg '^{CHALLENGE_PATTERN}$' }}"
+_VARIABLE = "txn.acme_manager_relay"
+_CONDITION = f"if {{ var({_VARIABLE}) -m bool }}"
+_REQUEST_RULES = (
+    f"http-request set-var({_VARIABLE}) bool(1) if {_IS_CHALLENGE} !{{ query -m found }}",
+    f"http-request set-uri %[path] if {_IS_CHALLENGE} {{ query -m str {PASS_MARKER} }}",
+    f"http-request allow {_CONDITION}",
+)
 _BACKEND_RULE = f"use_backend {_NAME} {_CONDITION}"
 _INDENTATION = "    "
 
 
-def format_route(route: Route) -> Sequence[str]:
-    """Return the rules for a frontend, followed by the backend."""
-    rules = [*_format_request_rules(route), _BACKEND_RULE]
-    return [*(_INDENTATION + rule for rule in rules), *_format_backend(route)]
-
-
-def _format_request_rules(route: Route) -> Sequence[str]:
-    # A rule for the Host header would make deployment verification expect a site for each name.
-    acls = (f"acl {_NAME} base_reg -i '{format_host_pattern(name)}{CHALLENGE_PATTERN}'" for name in route.names)
-    return [*acls, f"http-request allow {_CONDITION}"]
-
-
-def _format_backend(route: Route) -> Sequence[str]:
-    server = f"server responder {route.upstream} no-check no-ssl no-send-proxy no-send-proxy-v2"  # no `default-server`
+def _format_backend(upstream: str) -> Sequence[str]:
+    server = f"server responder {upstream} no-check no-ssl no-send-proxy no-send-proxy-v2"  # no `default-server`
     return [f"backend {_NAME}", f"{_INDENTATION}mode http", _INDENTATION + server]
 
 
-def place_route(files: ConfigFiles, route: Route) -> RoutePlacement:
-    """Return where the route goes. Raises WebServerRefused and WebConfigUnreadable."""
+ROUTE_LINES: Sequence[str] = (
+    *(_INDENTATION + rule for rule in (*_REQUEST_RULES, _BACKEND_RULE)),
+    *_format_backend(RELAY_UPSTREAM),
+)
+
+
+def format_direct_forwarding(names: Sequence[str], upstream: str) -> Sequence[str]:
+    """Return the rules for a frontend that send all challenges of these names to the server, and their backend."""
+    # A rule for the Host header would make deployment verification expect a site for each name.
+    patterns = (f"^{name.replace('.', '[.]')}(:[0-9]+)?{CHALLENGE_PATTERN}$" for name in names)
+    condition = f"if {{ path_beg {ACME_CHALLENGE_PATH} }} {_NAME}"
+    rules = [
+        *(f"acl {_NAME} base_reg -i '{pattern}'" for pattern in patterns),
+        f"http-request allow {condition}",
+        f"use_backend {_NAME} {condition}",
+    ]
+    return [*(_INDENTATION + rule for rule in rules), *_format_backend(upstream)]
+
+
+def has_route(files: FilesWithoutMarkedLines) -> bool:
+    """Return True if the configuration has a route to the relay."""
+    return files.has_marked_lines
+
+
+def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RoutePlacement:
+    """Return where the route goes: all names share the frontends. Raises WebServerRefused and WebConfigUnreadable."""
+    placement = RoutePlacement()
+    if not (request.add or (request.needs_relay and has_route(files))):
+        return placement
     path = haproxy.CONFIG
     text = files.read_text(path)
     frontends = list(_list_web_frontends(parse_haproxy_config(text, path)))
@@ -64,17 +88,18 @@ def place_route(files: ConfigFiles, route: Route) -> RoutePlacement:
         raise WebServerRefused(obstacle)
     if not any(map(list_http_binds, frontends)):
         raise WebServerRefused(f"{path} has no frontend with `mode http` on port 80")
-    placement = RoutePlacement()
-    for name, folder in route.webroots:
-        placement.warnings.append(f"With the route, another ACME client can no longer validate {name} in {folder}.")
     for frontend in frontends:
         # HAProxy warns about rules that are not in the order of their evaluation.
         offset = _find_rule_offset(frontend, {"http-request", "redirect", "use_backend", "use-server"})
-        placement.insert(path, text, offset, _format_request_rules(route), _INDENTATION)
+        placement.insert(path, text, offset, _mark(_REQUEST_RULES), _INDENTATION)
         offset = _find_rule_offset(frontend, {"use_backend", "use-server"})
-        placement.insert(path, text, offset, [_BACKEND_RULE], _INDENTATION)
-    placement.insert(path, text, len(text), [*format_route_comments(route), *_format_backend(route)])
+        placement.insert(path, text, offset, _mark([_BACKEND_RULE]), _INDENTATION)
+    placement.insert(path, text, len(text), _mark(_format_backend(RELAY_UPSTREAM)))
     return placement
+
+
+def _mark(lines: Sequence[str]) -> Sequence[str]:
+    return [BEGIN_MARKER, *lines, END_MARKER]
 
 
 def _list_web_frontends(sections: Sequence[Directive]) -> Iterator[Directive]:

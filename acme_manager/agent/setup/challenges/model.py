@@ -1,90 +1,84 @@
-"""A challenge route, and the comments that mark its lines in a web server's files.
+"""A change of the challenge routes, and how a web server's files show a route.
 
-The comments are the only record of a route. Every change removes all marked lines, and writes the wanted route anew.
+The files are the only record of a route. A site of nginx or Apache has one line, which includes the route's file.
+HAProxy can't include files, so comments mark the lines of its route. Release 0.5.0 wrote marked lines for all three web
+servers, with a list of names.
 """
 
 from __future__ import annotations
 
 import re
-import textwrap
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.change import Replacement
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement
 
 RELAY_ADDRESS = ("127.0.0.1", 402)  # as in acme-manager-client-relay.socket
 RELAY_UPSTREAM = "{}:{}".format(*RELAY_ADDRESS)
-CHALLENGE_PATTERN = "/[.]well-known/acme-challenge/([A-Za-z0-9_-]+)$"
+CHALLENGE_PATTERN = "/[.]well-known/acme-challenge/([A-Za-z0-9_-]+)"
+ROUTE_FILE_NAME = "challenge-route.conf"
+ROUTE_FILE_PATTERN = "challenge-route*.conf"  # with a wildcard, a missing file or folder is no error
 BEGIN_MARKER = "# BEGIN acme-manager challenge route"
 END_MARKER = "# END acme-manager challenge route"
+INCLUDE_LINE = re.compile(
+    rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S+/{re.escape(ROUTE_FILE_PATTERN)};?[ \t]*\r?\n", re.MULTILINE
+)
 _MARKED_LINES = re.compile(rf"[ \t]*{BEGIN_MARKER}(?:(?!{BEGIN_MARKER}).)*?{END_MARKER}[^\n]*\n?", re.DOTALL)
-_NAMES_LABEL = "# Names: "
-_WEBROOT_LABEL = "# Webroot of another ACME client for "
-_COMMENT_WIDTH = 100
+_NAMES_COMMENT = re.compile(r"# Names: (.*)")
 _REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\n]*)?\r?\n")
 
 
-@attrs.frozen
-class Route:
-    """Sends the challenges of `names` to `upstream`, unless one of the `webroots` has a file for the token."""
+@attrs.frozen(kw_only=True)
+class RouteRequest:
+    """The sites of the names in `add` get the route. The sites of `remove` lose it, unless another name needs it."""
 
-    names: Sequence[str]
-    webroots: Sequence[tuple[str, str]] = ()  # each with its name first
-    upstream: str = RELAY_UPSTREAM
-
-    @property
-    def webroot_folders(self) -> Sequence[str]:
-        """The folders of the webroots."""
-        return sorted({folder for _, folder in self.webroots})
-
-    def restrict_to(self, names: Collection[str]) -> Route:
-        """Return the route for only these names."""
-        return Route(sorted(names), [webroot for webroot in self.webroots if webroot[0] in names], self.upstream)
+    add: Collection[str] = ()
+    remove: Collection[str] = ()
+    keep: Collection[str] = ()
+    needs_relay: bool  # any certificate of the host needs a route after the change
 
 
 @attrs.define
 class RoutePlacement:
-    """The insertions that give a route to files without a route, and the reasons why names can't get the route."""
+    """The changes to files without marked lines, and the reasons why names can't get the route."""
 
-    insertions: dict[Path, list[Replacement]] = attrs.field(factory=dict)
+    replacements: dict[Path, list[Replacement]] = attrs.field(factory=dict)
+    route_file_edits: Sequence[ConfigFileEdit] = ()
     left_out: dict[str, str] = attrs.field(factory=dict)
     warnings: list[str] = attrs.field(factory=list)
     modules: Sequence[str] = ()  # of Apache, to enable
 
     def insert(self, path: Path, text: str, offset: int, lines: Iterable[str], indentation: str = "") -> None:
-        """Insert marked lines at an offset of a file's text, or after that line if the rest is blank or a comment."""
+        """Insert lines at an offset of a file's text, or after that line if the rest is blank or a comment."""
         newline = "\r\n" if "\r\n" in text else "\n"
-        marked = "".join(f"{indentation}{line}{newline}" for line in (BEGIN_MARKER, *lines, END_MARKER))
+        inserted = "".join(f"{indentation}{line}{newline}" for line in lines)
         rest_of_line = _REST_OF_LINE.match(text, offset)
         if not text.endswith("\n", 0, offset):
             if rest_of_line:
                 offset = rest_of_line.end()
             elif offset == len(text):
-                marked = newline + marked
-        self.insertions.setdefault(path, []).append(Replacement(offset, offset, marked))
+                inserted = newline + inserted
+        self.replacements.setdefault(path, []).append(Replacement(offset, offset, inserted))
 
 
-def format_route_comments(route: Route) -> Sequence[str]:
-    """Return the comments from which `read_route` reads a route."""
-    rows = textwrap.wrap(" ".join(route.names), _COMMENT_WIDTH, break_long_words=False, break_on_hyphens=False)
-    webroots = (f"{_WEBROOT_LABEL}{name}: {folder}" for name, folder in route.webroots)
-    return [*(_NAMES_LABEL + row for row in rows), *webroots]
+def read_marked_names(text: str) -> set[str]:
+    """Return the names that the routes of release 0.5.0 list in a file."""
+    marked = "".join(_MARKED_LINES.findall(text)) if BEGIN_MARKER in text else ""
+    return {name for row in _NAMES_COMMENT.findall(marked) for name in row.split()}
 
 
-def read_route(texts: Iterable[str]) -> Route:
-    """Return all names and webroots of the marked lines in some files."""
-    marked = "".join(lines for text in texts if BEGIN_MARKER in text for lines in _MARKED_LINES.findall(text))
-    names = {name for row in re.findall(f"{_NAMES_LABEL}(.*)", marked) for name in row.split()}
-    return Route(sorted(names), sorted(set(re.findall(rf"{_WEBROOT_LABEL}(\S+): (\S+)", marked))))
+def count_routes(text: str) -> int:
+    """Return the number of marked blocks and include lines in a file."""
+    return text.count(BEGIN_MARKER) + len(INCLUDE_LINE.findall(text))
 
 
-def strip_routes(text: str) -> str:
+def strip_marked_lines(text: str) -> str:
     """Return a file's text without the marked lines."""
     return _MARKED_LINES.sub("", text) if BEGIN_MARKER in text else text
 
 
-def format_host_pattern(name: str) -> str:
-    """Return a regular expression for the Host header of a name, which may have a port."""
-    return f"^{name.replace('.', '[.]')}(:[0-9]+)?"
+def strip_routes(text: str) -> str:
+    """Return a file's text without the marked lines and the include lines."""
+    return INCLUDE_LINE.sub("", strip_marked_lines(text))

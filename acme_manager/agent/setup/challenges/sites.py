@@ -1,67 +1,149 @@
-"""Chooses the sites of nginx or Apache that receive the challenges of each name."""
+"""Chooses the sites of nginx or Apache that receive the challenges of each name, and edits their include lines."""
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
 
-from acme_manager.agent.setup.challenges.model import Route, RoutePlacement, format_route_comments
+import attrs
+
+from acme_manager.agent.setup.challenges.model import (
+    INCLUDE_LINE,
+    ROUTE_FILE_NAME,
+    ROUTE_FILE_PATTERN,
+    RoutePlacement,
+    RouteRequest,
+)
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteIndexer, find_default_site, group_by_address
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
+from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, FileReference
+from acme_manager.agent.web_config.site_roles import is_generated_file
 
 _INDENTATION = re.compile(r"^[ \t]+(?=\S)", re.MULTILINE)
+_ROUTE_FILE_HEADER = (
+    "# The HTTP-01 challenge route of ACME Manager's agent. Each install command writes this file again.\n"
+    "# The relay redirects the tokens of other ACME clients to a marked URL, which is left to the site.\n"
+)
 
 
-def place_route_in_sites(
-    files: ConfigFiles,
-    route: Route,
-    sites: Sequence[EditableSite],
-    index_sites: SiteIndexer,
-    format_route: Callable[[Route], Sequence[str]],
-) -> RoutePlacement:
-    """Put the route at the top of each site that answers for a name on port 80 or 443.
+@attrs.frozen(kw_only=True)
+class RouteFile:
+    """The file that has a web server's route, and the line with which a site includes that file."""
 
-    Only port 80 is required. Port 443 is for a CDN or load balancer that redirects to HTTPS, or connects with TLS.
-    """
-    listeners = [
-        (address[1], index_sites(group), find_default_site(group, address))
-        for address, group in group_by_address(sites).items()
-        if address[1] in {HTTP_PORT, HTTPS_PORT}
-    ]
-    placement = RoutePlacement()
-    names_by_site = defaultdict(list)
-    for name in route.names:
-        own_sites = [site for _, find_site, _ in listeners if (site := find_site(name))]
+    folder: Path
+    rules: str
+    include_line: str
+
+    @property
+    def path(self) -> Path:
+        """The file's path."""
+        return self.folder / ROUTE_FILE_NAME
+
+    def plan_edits(self, files: ConfigFiles, *, is_needed: bool) -> Sequence[ConfigFileEdit]:
+        """Return the edit that writes or deletes the file, if any. Without the file, include lines have no effect."""
+        before = files.read_text(self.path) if files.exists(self.path) else ""
+        after = _ROUTE_FILE_HEADER + self.rules if is_needed else ""
+        return [ConfigFileEdit(path=self.path, before=before, after=after)] if after != before else []
+
+
+class RoutedSites:
+    """The sites of one configuration, some of which include the route's file."""
+
+    def __init__(
+        self,
+        files: ConfigFiles,
+        route_file: RouteFile,
+        sites: Sequence[EditableSite],
+        references: Iterable[FileReference],
+        index_sites: SiteIndexer,
+    ) -> None:
+        self._files = files
+        self._route_file = route_file
+        self._sites = sites
+        pattern = route_file.folder / ROUTE_FILE_PATTERN
+        blocks = [reference.site_block for reference in references if reference.path == pattern]
+        self._routed_positions = {(block.path, block.start) for block in blocks if block}
+        self.has_global_route = None in blocks
+        self.has_http_site = any(site.http_addresses for site in sites)
+        self._listeners = [
+            (address[1], index_sites(group), find_default_site(group, address))
+            for address, group in group_by_address(sites).items()
+            if address[1] in {HTTP_PORT, HTTPS_PORT}
+        ]
+
+    def place_route(self, request: RouteRequest) -> RoutePlacement:
+        """Put the include line at the top of each site that answers for a name on port 80 or 443.
+
+        Only port 80 is required. Port 443 is for a CDN or load balancer that redirects to HTTPS, or connects with TLS.
+        """
+        placement = RoutePlacement()
+        for name in sorted(request.add):
+            own_sites, default_sites = self._find_sites(name)
+            obstacle = self._find_obstacle(own_sites, default_sites)
+            if obstacle:
+                placement.left_out[name] = obstacle
+                continue
+            for site in dict.fromkeys([*own_sites, *default_sites]):
+                if self._get_obstacle(site):
+                    placement.warnings.append(f"One site for {name} gets no challenge route: {site.obstacle}.")
+                elif not self._has_route(site):
+                    self._insert_line(placement, site.block)
+        for site in self._collect_sites(request.remove) - self._collect_sites([*request.add, *request.keep]):
+            self.remove_line(placement, site.block.path, site.block.body_start, site.block.end)
+        return placement
+
+    def restore_lines(self, placement: RoutePlacement, earlier: RoutedSites, paths: Collection[Path]) -> None:
+        """Give the line to the sites in these files that have a port and name which had the route `earlier`."""
+        routed = {key for site in earlier._sites if earlier._has_route(site) for key in _list_ports_and_names(site)}
+        for site in self._sites:
+            lacks_line = site.block.path in paths and not (site.obstacle or self._has_route(site))
+            if lacks_line and routed & _list_ports_and_names(site):
+                self._insert_line(placement, site.block)
+
+    def remove_line(self, placement: RoutePlacement, path: Path, start: int, end: int) -> None:
+        """Remove the include line between two offsets of a file, unless another program generates the file."""
+        text = self._files.read_text(path)
+        line = INCLUDE_LINE.search(text, start, end)
+        if line and not is_generated_file(text):
+            placement.replacements.setdefault(path, []).append(Replacement(line.start(), line.end(), ""))
+
+    def _insert_line(self, placement: RoutePlacement, block: Directive) -> None:
+        """Insert the line. Repeated insertions into the same block count once."""
+        text = self._files.read_text(block.path)
+        indentation = _INDENTATION.search(text, block.body_start, block.end)
+        line = self._route_file.include_line
+        placement.insert(block.path, text, block.body_start, [line], indentation[0] if indentation else "    ")
+
+    def _has_route(self, site: EditableSite) -> bool:
+        return (site.block.path, site.block.start) in self._routed_positions
+
+    def _get_obstacle(self, site: EditableSite) -> str:
+        return "" if self._has_route(site) else site.obstacle
+
+    def _find_sites(self, name: str) -> tuple[Sequence[EditableSite], Sequence[EditableSite]]:
+        """Return a name's own sites, and the default sites at the addresses where the name has no site."""
+        own_sites = [site for _, find_site, _ in self._listeners if (site := find_site(name))]
         default_sites = [
             default
-            for port, find_site, default in listeners
+            for port, find_site, default in self._listeners
             if not find_site(name) and (port == HTTP_PORT or default.is_catch_all)
         ]
-        obstacle = _find_obstacle(own_sites, default_sites)
-        if obstacle:
-            placement.left_out[name] = obstacle
-            continue
-        for site in dict.fromkeys([*own_sites, *default_sites]):
-            if site.obstacle:
-                placement.warnings.append(f"One site for {name} gets no challenge route: {site.obstacle}.")
-            else:
-                names_by_site[site].append(name)
-    for site, names in names_by_site.items():
-        block = site.block
-        text = files.read_text(block.path)
-        site_route = route.restrict_to(names)
-        lines = [*format_route_comments(site_route), *format_route(site_route)]
-        indentation = _INDENTATION.search(text, block.body_start, block.end)
-        placement.insert(block.path, text, block.body_start, lines, indentation[0] if indentation else "    ")
-    return placement
+        return own_sites, default_sites
+
+    def _collect_sites(self, names: Iterable[str]) -> set[EditableSite]:
+        return {site for name in names for sites in self._find_sites(name) for site in sites}
+
+    def _find_obstacle(self, own_sites: Sequence[EditableSite], default_sites: Sequence[EditableSite]) -> str:
+        """Return why a name can't get a route on port 80; empty if the name can."""
+        for sites in (own_sites, default_sites):
+            obstacles = [self._get_obstacle(site) for site in sites if site.http_addresses]
+            if obstacles:
+                return obstacles[0] if all(obstacles) else ""
+        return "no site listens on port 80"
 
 
-def _find_obstacle(own_sites: Sequence[EditableSite], default_sites: Sequence[EditableSite]) -> str:
-    """Return why a name can't get a route on port 80; empty if the name can."""
-    for sites in (own_sites, default_sites):
-        obstacles = [site.obstacle for site in sites if site.http_addresses]
-        if obstacles:
-            return obstacles[0] if all(obstacles) else ""
-    return "no site listens on port 80"
+def _list_ports_and_names(site: EditableSite) -> set[tuple[int, str]]:
+    ports = {port for _, port in (*site.http_addresses, *site.tls_addresses)}
+    return {(port, name) for port in ports for name in site.names or [""]}

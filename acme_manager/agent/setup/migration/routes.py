@@ -16,7 +16,7 @@ from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import (
     find_http_web_server,
     format_manual_route,
-    list_routed_names,
+    has_route,
     plan_routes,
 )
 from acme_manager.agent.setup.enroller import HostEnroller
@@ -79,9 +79,11 @@ class MigrationRoutes:
         server_names = sorted({certificate.route_server for certificate in abandoned if certificate.route_server})
         servers = [WEB_SERVERS[name] for name in server_names if WEB_SERVERS[name].is_installed]
         for server in servers:
-            if names & list_routed_names(server):
-                _apply_change(server, plan_routes(server, remove=names), interruption)
-        has_routes = any(certificate.route_server for certificate in active) or any(map(list_routed_names, servers))
+            if names and has_route(server):
+                change = plan_routes(server, remove=names, keep=needed_names)
+                if change.edits:
+                    _apply_change(server, change, interruption)
+        has_routes = any(certificate.route_server for certificate in active) or any(map(has_route, servers))
         if server_names and not has_routes:
             disable_relay(self.host.places, RelaySocket.LOOPBACK)
 

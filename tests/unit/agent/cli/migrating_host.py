@@ -15,7 +15,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup import plan, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.challenges.routes import list_routed_names
+from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import sites as inventory_sites
@@ -26,6 +26,7 @@ from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, OrderState, SelectedCertificate
@@ -142,6 +143,13 @@ class MigratingHost:
     def list_sockets(self) -> list[str]:
         return [file.stem for file in self.root.glob("etc/*.socket")]
 
+    def list_routed_sites(self) -> set[str]:
+        """Return the first name of each site in which nginx would load the challenge route."""
+        sites = nginx.read_editable_sites(ConfigFiles())
+        return {
+            site.names[0] for site in sites if any(line.path.name == ROUTE_FILE_NAME for line in site.block.children)
+        }
+
     def list_stopped_renewals(self) -> set[str]:
         files = self.root.glob("etc/letsencrypt/renewal/*")
         return {file.stem for file in files if "autorenew = False" in file.read_text()}
@@ -152,7 +160,7 @@ class MigratingHost:
         assert {entry.identity for entry in entries} == {f"le/{name}" for name in names}
         assert all(entry.post_cmd_run for entry in entries)
         assert self.sites.read_text().count(f"ssl_certificate {self.places.get_certificate_dir()}") == len(names)
-        assert list_routed_names(nginx.WEB_SERVER) == set(names)
+        assert self.list_routed_sites() == set(names)
         assert self.list_sockets() == (["LOOPBACK"] if names else [])
         assert {name for name, outcome in self.server.results.items() if outcome == "migrated"} == set(names)
         assert not self.list_stopped_renewals()

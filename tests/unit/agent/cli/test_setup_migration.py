@@ -82,7 +82,7 @@ def test_all_certificates_share_each_reload_and_one_undo(host):
 @pytest.mark.parametrize("step", ["route", "route check", "order", "approval", "installation", "switch"])
 def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, step):
     files = host.read_files()
-    host.rejected_text = {"route": "= b.test", "switch": "le/b.test"}.get(step, "")
+    host.rejected_text = {"route": "*.conf;\n  listen 80;\n  server_name b.test", "switch": "le/b.test"}.get(step, "")
     host.unrouted = {"b.test": "status 403"} if step == "route check" else {}
     host.uninstallable = "b.test" if step == "installation" else ""
     if step in {"order", "approval"}:

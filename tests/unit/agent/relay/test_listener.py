@@ -11,10 +11,11 @@ from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
 
 from acme_manager.agent.relay import listener
 from acme_manager.agent.relay.upstream import RelayResponse
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
 
 TOKEN = "a-_Z" * 11
 TARGET = ACME_CHALLENGE_PATH + TOKEN
+MARKED = f"{TARGET}?{PASS_MARKER}"
 
 
 def format_request(target=TARGET, method="GET", headers=""):
@@ -22,13 +23,13 @@ def format_request(target=TARGET, method="GET", headers=""):
 
 
 @asynccontextmanager
-async def open_relay():
+async def open_relay(status=HTTPStatus.OK):
     """Yield a function that connects to a relay, and the tokens that the relay has passed on."""
     tokens = []
 
     async def fetch(token):
         tokens.append(token)
-        return RelayResponse(HTTPStatus.OK, b"response")
+        return RelayResponse(status, b"response")
 
     async def connect():
         return await streams.enter_async_context(await open_stream_to_socket_listener(sockets[0]))
@@ -48,18 +49,18 @@ async def send(stream, request):
 
 async def test_relay_passes_on_only_a_get_for_a_well_formed_token():
     statuses = {
-        format_request(method="POST"): 405,
-        format_request(method="HEAD"): 405,
+        format_request(method="HEAD"): 307,
+        format_request(MARKED, method="POST"): 405,
         format_request("a:443", method="CONNECT"): 405,
         format_request("/metrics"): 404,
         format_request(f"{TARGET}/../../../metrics"): 404,
         format_request(f"{TARGET}%2f"): 404,
         format_request(f"{TARGET}?a=b"): 404,
-        format_request(f"{TARGET}{'a' * 300}"): 404,
-        format_request(f"{ACME_CHALLENGE_PATH}short"): 404,
-        format_request(headers="Content-Length: 5\r\n"): 400,
-        format_request(headers="Transfer-Encoding: chunked\r\n"): 400,
-        format_request(headers="User-Agent: acme-manager-relay\r\n"): 508,
+        format_request(f"{TARGET}{'a' * 300}"): 307,
+        format_request(f"{ACME_CHALLENGE_PATH}short"): 307,
+        format_request(MARKED, headers="Content-Length: 5\r\n"): 400,
+        format_request(MARKED, headers="Transfer-Encoding: chunked\r\n"): 400,
+        format_request(MARKED, headers="User-Agent: acme-manager-relay\r\n"): 508,
         format_request(headers=f"Cookie: {'a' * 9000}\r\n"): 431,
         b"\x16\x03\x01": 400,
         format_request(headers="Connection: upgrade\r\nUpgrade: h2c\r\n") + format_request(): 200,
@@ -70,6 +71,18 @@ async def test_relay_passes_on_only_a_get_for_a_well_formed_token():
         for request, status in statuses.items():
             assert await send(await connect(), request) == status, request
     assert tokens == [TOKEN, PROBE_TOKEN]
+
+
+@pytest.mark.parametrize("status", [HTTPStatus.NOT_FOUND, HTTPStatus.BAD_GATEWAY])
+async def test_token_without_a_response_is_redirected_once_and_the_probe_never(status):
+    async with open_relay(status) as (connect, _):
+        stream = await connect()
+        await stream.send_all(format_request(headers="X-Forwarded-Host: evil.test\r\n"))
+        head = (await stream.receive_some()).decode().splitlines()
+        assert head[0].split()[1] == "307"
+        assert f"Location: {MARKED}" in head
+        for target in (MARKED, ACME_CHALLENGE_PATH + PROBE_TOKEN):
+            assert await send(await connect(), format_request(target)) == status
 
 
 async def test_silent_clients_do_not_lock_out_the_ca(monkeypatch, mock_clock):

@@ -52,14 +52,15 @@ async def test_one_node_with_the_challenge_is_enough_and_its_404_is_unchanged(fi
     async with open_responder(file) as (server, fetcher), open_server() as isolated, server.client() as client:
         with socket.create_server(("127.0.0.1", 0)) as frozen:
             dead_urls = [f"http://127.0.0.1:{port}" for port in (frozen.getsockname()[1], free_port())]
+            monkeypatch.setattr(upstream, "_TIMEOUT_SECONDS", 60)
             monkeypatch.setattr(upstream, "_TIMEOUT_AFTER_NOT_FOUND_SECONDS", 60)
             publish(file, *dead_urls, isolated.url, server.url)
-            assert await fetcher.fetch(TOKEN) == (200, AUTHORIZATION.encode(), "text/plain")
+            assert await fetcher.fetch(TOKEN) == (200, AUTHORIZATION.encode(), "text/plain", "")
             with trio.fail_after(upstream._TIMEOUT_SECONDS - 1):
                 assert (await fetcher.fetch(PROBE_TOKEN)).status == 404
             monkeypatch.setattr(upstream, "_TIMEOUT_AFTER_NOT_FOUND_SECONDS", 0)
             direct = await client.get(f"{ACME_CHALLENGE_PATH}unknown")
-            status, body, content_type = await fetcher.fetch("unknown")
+            status, body, content_type, _ = await fetcher.fetch("unknown")
             assert (status, content_type) == (404, direct.headers["Content-Type"])
             assert json.loads(body) == direct.json() | {"request_id": ANY}
             monkeypatch.setattr(upstream, "_TIMEOUT_SECONDS", 0.05)

@@ -1,0 +1,45 @@
+"""A web server's configuration, as the planning of routes reads it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from acme_manager.agent.setup.challenges.model import BEGIN_MARKER, END_MARKER, read_marked_names, strip_marked_lines
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.web_config.site_roles import is_generated_file
+
+
+class FilesWithoutMarkedLines(PlannedConfigFiles):
+    """A whole configuration after some edits, and without its marked lines. Raises WebConfigUnreadable."""
+
+    def __init__(self, server: WebServerDriver, edits: Sequence[ConfigFileEdit] = ()) -> None:
+        super().__init__(edits)
+        self.texts_on_disk = {edit.path: edit.before for edit in edits}  # of the files that may be edited
+        self._stripped_texts: dict[Path, str] = {}
+        list(server.list_code_files(self))  # reads every file
+
+    @property
+    def has_marked_lines(self) -> bool:
+        """Whether a file that may be edited has marked lines now."""
+        return any(BEGIN_MARKER in text for text in self.texts_on_disk.values())
+
+    @property
+    def marked_names(self) -> set[str]:
+        """The names that have a route of release 0.5.0 now."""
+        return {name for text in self.texts_on_disk.values() for name in read_marked_names(text)}
+
+    def read_text(self, path: Path) -> str:
+        """Return a file's planned text. A generated file keeps its marked lines."""
+        if path not in self._stripped_texts:
+            text = super().read_text(path)
+            if not is_generated_file(text):
+                self.texts_on_disk.setdefault(path, text)
+                text = strip_marked_lines(text)
+                if BEGIN_MARKER in text or END_MARKER in text:
+                    raise WebConfigUnreadable(
+                        f"a challenge route in {path} lacks its BEGIN or END comment: remove the rest of that route"
+                    )
+            self._stripped_texts[path] = text
+        return self._stripped_texts[path]
