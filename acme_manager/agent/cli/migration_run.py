@@ -20,12 +20,13 @@ from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.renewals import list_renewal_files, stop_renewals
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.agent.setup.name_results import list_name_results
+from acme_manager.agent.setup.old_clients import stop_renewals
 from acme_manager.agent.setup.plan import HostSetupPlan, describe_displaced_file, render_agent_configs
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.switch import switch_sites

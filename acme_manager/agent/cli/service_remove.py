@@ -29,6 +29,7 @@ from acme_manager.agent.setup.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.migration.removal import return_to_old_client
+from acme_manager.agent.setup.old_clients import resume_needed_renewals
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.retirement import plan_retirement
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
@@ -92,6 +93,7 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
             _forget_service(service, remaining)
             if service.identity not in remaining.certificates_by_identity:
                 notes = [*notes, *return_to_old_client(places, service.identity, interruption)]
+            notes = [*notes, *resume_needed_renewals(places)]
         for file in removal.login_files:
             file.unlink(missing_ok=True)
         if UnfinishedSetup.find_for_service(places, get_service_key(service)):

@@ -10,7 +10,7 @@ from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
 from acme_manager.agent.setup.targets.dialogue import declare_question_flags
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.config.flag_types import flag, flag_group
-from acme_manager.domain.hosts.migration import MIGRATION_FLAG
+from acme_manager.domain.hosts.migration import MIGRATION_FLAG, STOP_OLD_CLIENT_FLAG
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG, list_offered_targets
 
 _OFFERED_TARGET_IDS = [target.id for target in list_offered_targets() if target.has_install_command]
@@ -66,13 +66,19 @@ class SetupFlags:
     )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
+    stop_old_client: bool = flag(
+        STOP_OLD_CLIENT_FLAG,
+        False,
+        "Only stop the renewals of certbot, acme.sh or lego for the certificates that the agent has replaced, unless "
+        "a service still serves or reads such a certificate.",
+    )
     copy_tls_options: bool = flag(
         "copy-tls-options",
         False,
         "Only switch the sites that have the agent's certificates from the TLS options in another ACME client's folder "
         "to copies, so that the client can be removed.",
     )
-    dry_run: bool = flag("dry-run", False, "Print what the setup or --undo would change, and change nothing.")
+    dry_run: bool = flag("dry-run", False, "Print what the command would change, and change nothing.")
     reload: str = flag(
         "reload",
         "",

@@ -14,6 +14,7 @@ import attrs
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_migration import migrate_host
+from acme_manager.agent.cli.setup_old_clients import stop_old_clients
 from acme_manager.agent.cli.setup_option_copies import copy_tls_options
 from acme_manager.agent.cli.setup_session import contact_server
 from acme_manager.agent.cli.setup_target import plan_target_install
@@ -29,6 +30,7 @@ from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SE
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_FLAG
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 from acme_manager.domain.targets.model import Target, TargetGroup
 
@@ -43,7 +45,7 @@ def main(words: Sequence[str]) -> int:
                 f"acme-manager-client setup: --reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
             )
         return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
-    _reject_flags_beside_copy_tls_options(flags)
+    _reject_flags_beside_separate_steps(flags)
     if flags.undo_all and not flags.undo:
         exit_with_usage_error("acme-manager-client setup: --all applies only to --undo: add --undo, or remove --all")
     if flags.force and not flags.undo:
@@ -77,12 +79,16 @@ def main(words: Sequence[str]) -> int:
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
-def _reject_flags_beside_copy_tls_options(flags: SetupFlags) -> None:
-    own_flags = SetupFlags(copy_tls_options=True, yes=flags.yes, dry_run=flags.dry_run, root=flags.root)
-    if flags.copy_tls_options and attrs.asdict(flags) != attrs.asdict(own_flags):
-        exit_with_usage_error(
-            "acme-manager-client setup: --copy-tls-options takes only --yes and --dry-run: remove the other flags"
-        )
+def _reject_flags_beside_separate_steps(flags: SetupFlags) -> None:
+    shared = SetupFlags(yes=flags.yes, dry_run=flags.dry_run, root=flags.root)
+    for name, is_set, allowed in (
+        ("copy-tls-options", flags.copy_tls_options, attrs.evolve(shared, copy_tls_options=True)),
+        (STOP_OLD_CLIENT_FLAG, flags.stop_old_client, attrs.evolve(shared, stop_old_client=True)),
+    ):
+        if is_set and attrs.asdict(flags) != attrs.asdict(allowed):
+            exit_with_usage_error(
+                f"acme-manager-client setup: --{name} takes only --yes and --dry-run: remove the other flags"
+            )
 
 
 def _reload_web_server(server: WebServerDriver) -> int:
@@ -98,10 +104,14 @@ def _set_up_host(flags: SetupFlags) -> int:
     dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
-    if flags.undo or flags.copy_tls_options:
-        run_command = undo_setups if flags.undo else copy_tls_options
-        with lock_migrations(places) if places.migrations.exists() else nullcontext():
-            return run_command(places, dialogue, flags)
+    for is_selected, run_command in (
+        (flags.undo, undo_setups),
+        (flags.copy_tls_options, copy_tls_options),
+        (flags.stop_old_client, stop_old_clients),
+    ):
+        if is_selected:
+            with lock_migrations(places) if places.migrations.exists() else nullcontext():
+                return run_command(places, dialogue, flags)
     retried = find_migration_to_retry(places) if flags.retry else None
     if flags.migrate or retried:
         _reject_flags_of_single_certificates(flags)

@@ -115,7 +115,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
 def _require_revertible_change(
     places: AgentInstallation, setup: UndoableHostSetup, agent_files: Mapping[Path, str | None] | None, *, force: bool
 ) -> None:
-    """Raise AcmeManagerError for a `service change` or `service remove` that can't be undone alone."""
+    """Raise AcmeManagerError for a change other than an install command that can't be undone alone."""
     if agent_files is None and setup.metadata.description:
         raise Conflict(
             "the most recent change can't be undone, because the agent's files were edited at the same place "

@@ -394,7 +394,7 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     was_enabled: bool  # whether the agent's service was enabled before the setup
     modules: Sequence[str] = ()
     permissions: ServicePermissions = {}  # before the setup
-    description: str = ""  # of a `service change` or `service remove`, without secrets
+    description: str = ""  # of a change that is no install command, without secrets
     removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
     changed_service: str = ""  # the key that a local service had before `service change`
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
@@ -496,6 +496,13 @@ def record_edits_for_undo(
     finally:
         if not is_any_file_mentioned(metadata.uses, edits):
             shutil.rmtree(folder)
+
+
+def save_undo_record(undo_dir: Path, metadata: HostSetupMetadata) -> None:
+    """Record a change whose undo needs no copies of files."""
+    folder = _choose_record_folder(undo_dir)
+    folder.mkdir()
+    write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
 
 
 def close_interrupted_records(undo_dir: Path) -> None:

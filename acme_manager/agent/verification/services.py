@@ -164,6 +164,18 @@ class LocalServiceProber:
         self._collect_unmanaged_certificates(installed, observations, expected)
         return observations
 
+    async def probe_all_ports(self, installed: InstalledCertificateIndex) -> Sequence[PortProbes]:
+        """Request the unmanaged certificates' names also from services that are not known to read a certificate."""
+        self._host = await self.find_sites()
+        for listener in self._host.ports:
+            self.file_reads[listener.service].update(installed.unmanaged.keys())
+        prepare = partial(self._prepare_probes, installed, ())
+        prepared = await map_concurrently(prepare, list(self._host.ports), max_concurrency=_MAX_CONCURRENCY)
+        ports = [probes for probes in prepared if probes]
+        with trio.move_on_after(_PROBING_SECONDS):
+            await self._probe_ports(installed, CertificateJudge(UNKNOWN_ROOTS, installed.now), ports)
+        return ports
+
     async def find_restart_risks(
         self, observations: Iterable[ServedCertificateObservation], certificate_dir: Path
     ) -> Sequence[ManualStep]:

@@ -17,7 +17,13 @@ from acme_manager.agent.setup.inventory.host_files import (
     read_settings_text,
     select_absolute_paths,
 )
-from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, list_hook_programs, read_shell_variables
+from acme_manager.agent.setup.inventory.jobs import (
+    Hook,
+    ScheduledJob,
+    describe_hooks,
+    list_hook_programs,
+    read_shell_variables,
+)
 from acme_manager.agent.setup.inventory.model import ACME_SH, ClientCertificate
 
 _HOME_OPTIONS = ("--home", "--config-home", "--cert-home", "LE_WORKING_DIR", "LE_CONFIG_HOME")
@@ -94,7 +100,7 @@ def _build_certificate(
         file=str(file.with_name("fullchain.cer")),
         paths=list(map(str, [file.parent, *(copy for copy in copies if _may_write(file, copy))])),
         renewal_file=str(file),
-        hooks=list(map(str, hooks)),
+        hooks=describe_hooks(hooks, jobs),
         scripts=[str(file), *list_hook_programs(hooks)],
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         needs_port_80=_NO_VALUE in modes and settings.get("Le_HTTPPort", "") in {"", "80"},

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text, select_absolute_paths
-from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, list_hook_programs
+from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_hook_programs
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -92,7 +92,7 @@ def _read_certificate(renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[
         file=settings.get("fullchain") or str(live_folder / "fullchain.pem"),
         paths=[str(live_folder), settings.get("archive_dir") or str(home / "archive" / name), *links],
         renewal_file=str(renewal_file),
-        hooks=list(dict.fromkeys(map(str, hooks))),
+        hooks=describe_hooks(hooks, jobs),
         scripts=list_hook_programs(hooks),
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         is_renewed=is_autorenew_enabled(renewal_file),

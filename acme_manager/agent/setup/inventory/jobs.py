@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text
+from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT
 from acme_manager.agent.verification.service_config import is_ignored_config_name
 
 _CRONTABS = ("etc/crontab", "etc/cron.d/*", "etc/crontabs/*", "var/spool/cron/*", "var/spool/cron/*tabs/*")
 _CRON_SCRIPTS = ("etc/cron.*ly/*", "etc/periodic/*/*")
 _UNIT_FOLDERS = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")  # in order of precedence
 _TIMER_UNIT = re.compile(r"^Unit\s*=\s*(\S+)", re.MULTILINE)
-_UNIT_SETTING = re.compile(r"^(?:Exec\w+|Environment\w*)\s*=\s*[-+!@:]*(.*)|^(WorkingDirectory=.*)", re.MULTILINE)
+_UNIT_SETTING = re.compile(r"^(?:Exec\w+|EnvironmentFile)\s*=\s*[-+!@:]*(.*)|^(WorkingDirectory=.*)", re.MULTILINE)
+_UNIT_VARIABLES = re.compile(r"^Environment\s*=(.*)", re.MULTILINE)
+_SOURCED_FILE = re.compile(r"""(?<!\S)(?:\.|source)[ \t]+["']?(/[\w.@+/-]+)""")
 _ABSOLUTE_PATH = re.compile(r"(?<![\w./:$}-])/[\w.@+/-]+")
 _OUTPUT_REDIRECTION = re.compile(r">+\s*\S+")
 _VARIABLE_ASSIGNMENT = re.compile(r"""^[ \t]*(?:export +)?(\w+)=(["']?)(.*)\2[ \t]*$""", re.MULTILINE)
-_VARIABLE = re.compile(r"\$\{?(\w+)\}?")
+_VARIABLE = re.compile(r"\$\{?(\w+)(?:(?::?-[^}\n]*)?\})?")
+_MAX_SCRIPT_DEPTH = 3
+_CLIENT_BY_SCRIPT = {ACME_SH: ACME_SH, "certbot-auto": CERTBOT, "letsencrypt-auto": CERTBOT}  # their code is no setting
 _INTERPRETERS = frozenset({"bash", "env", "perl", "python3", "sh", "sudo"})
 _SERVICE_COMMAND = re.compile(r"(?:sudo )?(?:\S*/)?(?:systemctl|service|nginx -s)(?: [\w@.-]+){1,4}")
 
@@ -53,10 +59,11 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
 
     description: str
     words: Sequence[str]
+    scripts: Sequence[str] = ()  # that run the client, and may process its files afterwards
 
     def runs(self, program: str) -> bool:
         """Return True if the job names a program."""
-        return any(word.rpartition("/")[2] == program for word in self.words)
+        return program in _list_programs(self.words)
 
     def list_values(self, *options: str) -> list[str]:
         """Return the values of options or variables, written as `option value` or `option=value`."""
@@ -77,6 +84,12 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
+def describe_hooks(hooks: Iterable[Hook], jobs: Iterable[ScheduledJob]) -> Sequence[str]:
+    """Describe a certificate's hooks, and the scripts with which its jobs run the client."""
+    scripts = (f"{script} (script of {job.description})" for job in jobs for script in job.scripts)
+    return list(dict.fromkeys([*map(str, hooks), *scripts]))
+
+
 def list_hook_programs(hooks: Sequence[Hook]) -> Sequence[str]:
     """Return the files that these hooks run."""
     return sorted({hook.program for hook in hooks if hook.program.startswith("/")})
@@ -86,15 +99,27 @@ def find_scheduled_jobs(root: Path, programs: Sequence[str]) -> Sequence[Schedul
     """Return the jobs that run one of these programs, directly or in a script."""
     jobs = []
     for description, command in (*_list_timers(root), *_list_cron_jobs(root)):
-        paths = map(Path, _ABSOLUTE_PATH.findall(_OUTPUT_REDIRECTION.sub("", command)))
-        scripts = [read_settings_text(path) for path in paths if path.name not in programs]
-        text = "\n".join([command, *scripts]).replace("\\\n", " ")
-        if not any(program in text for program in programs):
+        texts = _read_named_files(command)
+        text = "\n".join([command, *texts.values()]).replace("\\\n", " ")
+        if not any(program in text for program in (*programs, *_CLIENT_BY_SCRIPT)):
             continue
-        words = [word for line in _expand_variables(text).splitlines() for word in split_shell_words(line)]
+        words = _split_lines(_expand_variables(text))
         words += [word for flag, script in pairwise(words) if flag == "-c" for word in split_shell_words(script)]
-        jobs.append(ScheduledJob(description=description, words=words))
+        scripts = [
+            str(file)
+            for file, script in texts.items()
+            if file.name not in programs and not _list_programs(_split_lines(script)).isdisjoint(programs)
+        ]
+        jobs.append(ScheduledJob(description=description, words=words, scripts=scripts))
     return jobs
+
+
+def list_job_scripts(root: Path) -> Iterator[Path]:
+    """Yield the scripts that any cron job or timer runs, wherever they are."""
+    for _, command in (*_list_timers(root), *_list_cron_jobs(root)):
+        for file, text in _read_named_files(command).items():
+            if text and (file.suffix == ".sh" or os.access(file, os.X_OK)):
+                yield file
 
 
 def split_shell_words(line: str) -> list[str]:
@@ -112,9 +137,39 @@ def read_shell_variables(text: str) -> dict[str, str]:
     return {name: value.strip() for name, _, value in _VARIABLE_ASSIGNMENT.findall(text)}
 
 
+def _read_named_files(command: str, depth: int = 1) -> Mapping[Path, str]:
+    """Return the text of each file that a command names, and of the files that such a script runs or sources."""
+    command = _OUTPUT_REDIRECTION.sub("", _expand_variables(command))
+    sourced_files = _SOURCED_FILE.findall(command)
+    texts = dict[Path, str]()
+    for name in dict.fromkeys(_ABSOLUTE_PATH.findall(command)):
+        file = Path(name)
+        is_code = name in sourced_files or file.suffix == ".sh" or os.access(file, os.X_OK)
+        if file.name in _CLIENT_BY_SCRIPT or not (is_code or depth == 1):
+            continue
+        texts[file] = read_settings_text(file)
+        if is_code and depth < _MAX_SCRIPT_DEPTH:
+            texts |= _read_named_files(texts[file], depth + 1)
+    return texts
+
+
+def _split_lines(text: str) -> list[str]:
+    return [word for line in text.splitlines() for word in split_shell_words(line)]
+
+
+def _list_programs(words: Iterable[str]) -> set[str]:
+    names = (word.rpartition("/")[2] for word in words)
+    return {_CLIENT_BY_SCRIPT.get(name, name) for name in names}
+
+
 def _expand_variables(text: str) -> str:
     variables = read_shell_variables(text)
-    return _VARIABLE.sub(lambda match: variables.get(match[1], match[0]), text)
+
+    def expand(part: str) -> str:
+        return _VARIABLE.sub(lambda match: variables.get(match[1], match[0]), part)
+
+    variables = {name: expand(value) for name, value in variables.items()}
+    return expand(text)
 
 
 def _list_cron_jobs(root: Path) -> Iterator[tuple[str, str]]:
@@ -135,6 +190,8 @@ def _list_timers(root: Path) -> Iterator[tuple[str, str]]:
         drop_ins = list_matching_paths(root, *(f"{_UNIT_FOLDERS[0]}/{name}.d/*.conf" for name in names))
         files = [*list_matching_paths(root, *units)[:1], *drop_ins]
         text = "\n".join(map(read_settings_text, files)).replace("\\\n", " ")
-        command = "\n".join(map("".join, _UNIT_SETTING.findall(text)))
+        variables = (word.partition("=") for line in _UNIT_VARIABLES.findall(text) for word in split_shell_words(line))
+        assignments = [f'{name}="{value}"' for name, _, value in variables]
+        command = "\n".join([*assignments, *map("".join, _UNIT_SETTING.findall(text))])
         instance = timer.stem.partition("@")[2]
         yield f"the timer {timer.name}", command.replace("%i", instance).replace("%I", instance)

@@ -1,4 +1,4 @@
-"""Reads lego's certificates. lego stores no settings, so the hooks and the challenge type come from its jobs."""
+"""Reads lego's certificates. The hooks and the challenge type come from lego's jobs."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from acme_manager.agent.setup.inventory.host_files import (
     list_matching_paths,
     select_absolute_paths,
 )
-from acme_manager.agent.setup.inventory.jobs import ScheduledJob, list_hook_programs
+from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_hook_programs
+from acme_manager.agent.setup.inventory.lego_config import expand_config_file
 from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
 
 _USUAL_HOMES = (".lego", "etc/lego", "var/lib/lego", "var/snap/lego/common/.lego")
 _FILE_SUFFIXES = (".crt", ".key", ".pem", ".pfx")
-_HOOK_OPTIONS = ("--renew-hook", "--run-hook")
+_HOOK_OPTIONS = (
+    *("--renew-hook", "--run-hook"),  # lego 4
+    *("--pre-hook", "--deploy-hook", "--post-hook", "LEGO_PRE_HOOK", "LEGO_DEPLOY_HOOK", "LEGO_POST_HOOK"),
+)
 _OTHER_HTTP_PROVIDERS = ("--http.webroot", "--http.memcached-host", "--http.s3-bucket")
 
 
@@ -23,6 +27,7 @@ def read_certificates(
     root: Path, jobs: Sequence[ScheduledJob], used_files: Sequence[Path]
 ) -> Iterator[ClientCertificate]:
     """Yield the certificates in the usual folders, and in the folders that lego's jobs or the services name."""
+    jobs = [expanded for job in jobs for expanded in expand_config_file(root, job)]
     homes = [*find_in_home_folders(root, ".lego"), *list_matching_paths(root, *_USUAL_HOMES)]
     for job in jobs:
         homes += select_absolute_paths(job.list_values("--path", "LEGO_PATH"))
@@ -39,7 +44,7 @@ def read_certificates(
                 home=str(home),
                 file=str(metadata_file.with_suffix(".crt")),
                 paths=[str(metadata_file.with_suffix(suffix)) for suffix in _FILE_SUFFIXES],
-                hooks=list(dict.fromkeys(map(str, hooks))),
+                hooks=describe_hooks(hooks, own_jobs),
                 scripts=list_hook_programs(hooks),
                 jobs=list(dict.fromkeys(job.description for job in own_jobs)),
                 needs_port_80=any(map(_listens_on_port_80, own_jobs)),
@@ -51,8 +56,9 @@ def read_certificates(
 
 def _may_renew(job: ScheduledJob, name: str) -> bool:
     """Return False if the job is only for other names. A variable can stand for any name."""
-    domains = [domain for value in job.list_values("--domains", "-d") for domain in value.lower().split(",")]
-    return not domains or name in domains or any("$" in domain for domain in domains)
+    values = job.list_values("--domains", "-d", "--cert.name")
+    domains = [domain for value in values for domain in value.lower().split(",")]
+    return not domains or name.lower() in domains or any("$" in domain for domain in domains)
 
 
 def _has_own_listener(job: ScheduledJob) -> bool:
@@ -62,4 +68,4 @@ def _has_own_listener(job: ScheduledJob) -> bool:
 def _listens_on_port_80(job: ScheduledJob) -> bool:
     if not _has_own_listener(job):
         return False
-    return any(address.endswith(":80") for address in job.list_values("--http.port") or [":80"])
+    return any(address.endswith(":80") for address in job.list_values("--http.port", "--http.address") or [":80"])

@@ -1,4 +1,4 @@
-"""Names the lines that still refer to some of the agent's files, with the search that also surveys a host."""
+"""Names the lines that still refer to some certificate files, with the search that also surveys a host."""
 
 from __future__ import annotations
 
@@ -57,14 +57,31 @@ def find_readers(
         and not _is_agent_setting(Path(reference.user.location), agent_config)
         and not any(sites.ignores(Path(reference.user.location)) for sites in web_servers)
     ]
-    unnamed_paths = real_paths - {reference.real_path for reference in references}  # such as relative paths
-    references += [reference for reference in list_site_references(web_servers) if reference.real_path in unnamed_paths]
-    readers = (line for reference in references for line in _describe(reference, web_servers, scope.planned_texts))
+    references += [reference for reference in list_site_references(web_servers) if reference.real_path in real_paths]
+    readers = (
+        f"{line} {_REVERT_INSTRUCTIONS.get(reference.user.service, '')}".rstrip()
+        for reference in _omit_named_site_files(references)
+        for line in _describe(reference, web_servers, scope.planned_texts)
+    )
     return FileReaders(
         readers=list(dict.fromkeys(readers)),
         timeouts=[] if is_complete else [SEARCH_INCOMPLETE],
         unreadable_web_servers=problems,
     )
+
+
+def describe_readers(references: Sequence[PathReference], web_servers: Sequence[WebServerSites]) -> Sequence[str]:
+    """Return a sentence such as `FILE:LINE: nginx reads PATH.` for each line of these references."""
+    lines = (line for reference in _omit_named_site_files(references) for line in _describe(reference, web_servers, {}))
+    return list(dict.fromkeys(lines))
+
+
+def _omit_named_site_files(references: Sequence[PathReference]) -> Sequence[PathReference]:
+    """Keep a site's reference only if the search has found no line for its file, as with a relative path."""
+    named_paths = {reference.real_path for reference in references if not reference.user.web_server}
+    return [
+        reference for reference in references if not (reference.user.web_server and reference.real_path in named_paths)
+    ]
 
 
 def _is_agent_setting(file: Path, agent_config: Path) -> bool:
@@ -84,7 +101,7 @@ def _describe(
         text = reference.path.name
     places = [f"{file}:{number}" for file in files for number in _find_remaining_lines(file, text, planned_texts)]
     for place in places or [user.location]:
-        yield f"{place}: {user.service} reads {reference.path}. {_REVERT_INSTRUCTIONS.get(user.service, '')}".rstrip()
+        yield f"{place}: {user.service} reads {reference.path}."
 
 
 def _find_remaining_lines(file: str, text: str, planned_texts: Mapping[str, str]) -> Sequence[int]:

@@ -11,6 +11,7 @@ from threading import Event, Thread
 import attrs
 
 from acme_manager.agent.setup.inventory.host_files import read_settings_text, strip_comment_lines
+from acme_manager.agent.setup.inventory.jobs import list_job_scripts
 from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.verification.listeners import TcpListener, find_tcp_listeners, read_process_file
@@ -25,11 +26,13 @@ _APPLICATION_SUFFIXES = (".cfg", ".conf", ".env", ".ini", ".properties", ".sh", 
 _CERTIFICATE_SUFFIXES = (".pem", ".crt", ".cer", ".cert", ".key", ".pfx")
 _RELEVANT_TEXT = r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates"
 _ABSOLUTE_PATH = re.compile(r"(?:(?<![\w.@+/*}-])|(?<=file://))(?P<path>/[\w.@+*-][\w.@+*/-]{0,1000})(?P<mount>:/)?")
+_APPENDED_OUTPUT = re.compile(r""">>[ \t]*["']?/[^\s;&|]*""")
 _POLICY_FOLDERS = frozenset({"apparmor.d", "selinux"})  # these name files without reading them
 _MAIL_SERVICES = frozenset({"postfix", "dovecot"})
 _FOLDERS_WITHOUT_IMPLICIT_USE = frozenset({"ssl", "pki", "alternatives", *_MAIL_SERVICES})
 SEARCHED_PLACES = (
     *(f"/{folder}" for folder in _CONFIG_FOLDERS),
+    "the scripts of cron jobs and timers",
     f"configuration files up to {_MAX_APPLICATION_DEPTH} folders below /opt and /srv",
     "the arguments, variables and container mounts of listening processes",
 )
@@ -88,6 +91,11 @@ def search_references(root: Path, scope: SearchScope = _USUAL_SCOPE) -> tuple[Se
     return list(references), is_complete
 
 
+def has_running_processes(root: Path) -> bool:
+    """Return False if the root is only a folder with files, as with `--root`."""
+    return (root / "proc/self").exists()
+
+
 def get_service_name(listener: TcpListener) -> str:
     """Return the name of a listener's service, which is usually also the name of its folder in /etc."""
     return "postfix" if listener.program == "master" else str(listener)
@@ -97,8 +105,10 @@ def _search_files(root: Path, scope: SearchScope) -> Iterator[PathReference]:
     for path, service in sorted(scope.service_by_file.items()):
         yield from _find_paths(scope.read_text(Path(path)), _build_user(service, path), scope)
     mail_settings = read_effective_mail_settings(root)
+    unread_scripts = set(list_job_scripts(root))
     for name in (*_CONFIG_FOLDERS, *_APPLICATION_FOLDERS):
         for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
+            unread_scripts.discard(file)
             if scope.service_by_file and os.path.realpath(file) in scope.service_by_file:
                 continue
             folder_name = file.relative_to(root / name).parts[0]
@@ -109,6 +119,8 @@ def _search_files(root: Path, scope: SearchScope) -> Iterator[PathReference]:
                 yield from _find_paths(mail_settings.get(file, scope.read_text(file)), user, scope)
             elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises
                 yield PathReference(file, user)  # the service may read the link by default, or by a relative path
+    for script in sorted(unread_scripts):
+        yield from _find_paths(scope.read_text(script), FileUser(service=script.name, location=str(script)), scope)
 
 
 def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
@@ -124,7 +136,7 @@ def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
 
 
 def _search_processes(root: Path, scope: SearchScope) -> Iterator[PathReference]:
-    if not (root / "proc/self").exists():
+    if not has_running_processes(root):
         return
     for service, listener in {get_service_name(listener): listener for listener in find_tcp_listeners()}.items():
         if listener.service.container:
@@ -145,6 +157,6 @@ def _build_user(service: str, location: str) -> FileUser:
 
 def _find_paths(text: str, user: FileUser, scope: SearchScope) -> Iterator[PathReference]:
     if scope.relevant_text.search(text):
-        for path, mount in dict.fromkeys(_ABSOLUTE_PATH.findall(text)):
-            if scope.relevant_text.search(path):
+        for path, mount in dict.fromkeys(_ABSOLUTE_PATH.findall(_APPENDED_OUTPUT.sub("", text))):
+            if scope.relevant_text.search(path) and not path.endswith(".log"):  # certbot logs its certificates
                 yield PathReference(Path(path), user, is_mount=bool(mount))

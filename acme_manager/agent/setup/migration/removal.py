@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
-from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals, stop_renewals
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import MigratedCertificate, load_migrations
+from acme_manager.agent.setup.old_clients import stop_renewals
 from acme_manager.agent.setup.transaction.interruption import Interruption
 
 

@@ -180,6 +180,7 @@ class MigratingHost:
             stem = self.places.get_certificate_dir() / "le" / selection.names[0]
             if selection.entry and stem.name != self.uninstallable:
                 _write_certificate(Path(f"{stem}.fullchain.pem"), selection.names)
+                shutil.copy(f"{stem}.fullchain.pem", f"{stem}.crt")
                 Path(f"{stem}.key").touch()
         return AgentRunResult()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import re
 import shutil
 from pathlib import Path
 from threading import Event
@@ -12,6 +13,7 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from acme_manager.agent.setup import old_clients
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
@@ -27,6 +29,8 @@ from tests.unit.agent.setup.nginx_site import use_nginx_site
 LIVE = "ROOT/etc/letsencrypt/live/a.test"
 RENEWAL = "etc/letsencrypt/renewal/a.test.conf"
 STOPPED = "autorenew = False"
+CERTBOT_TIMER = {"etc/systemd/system/timers.target.wants/certbot-renew.timer": "[Timer]\n"}
+CERTBOT_SERVICE = "etc/systemd/system/certbot-renew.service"
 
 
 class Host:
@@ -65,7 +69,7 @@ class Host:
 
     def stop(self) -> str:
         certificates = survey.HostSurvey(self.places).client_certificates
-        return "\n".join(renewals.stop_renewals(self.places, certificates)).replace(str(self.root), "")
+        return "\n".join(old_clients.stop_renewals(self.places, certificates)).replace(str(self.root), "")
 
     def is_stopped(self) -> bool:
         return STOPPED in (self.root / RENEWAL).read_text()
@@ -151,6 +155,17 @@ def test_candidate_that_release_0_5_0_has_stored_is_readable(reason: str) -> Non
             "usr/local/bin/push": f"cp {LIVE}/* /x",
         },
         {"var/spool/cron/crontabs/root": "0 3 * * * certbot renew --deploy-hook 'push secret'\n"},
+        {"etc/cron.d/tls": "0 3 * * * root ROOT/opt/certbot-auto renew --post-hook push\n", "opt/certbot-auto": "-c x"},
+        {
+            **CERTBOT_TIMER,
+            CERTBOT_SERVICE: "EnvironmentFile=-ROOT/etc/sysconfig/certbot\nExecStart=certbot renew $DEPLOY_HOOK\n",
+            "etc/sysconfig/certbot": "DEPLOY_HOOK=\"--deploy-hook 'push secret'\"\n",
+        },
+        {**CERTBOT_TIMER, CERTBOT_SERVICE: 'Environment=A=b "HOOK=--pre-hook push"\nExecStart=certbot renew $HOOK\n'},
+        {
+            "etc/cron.daily/renew": ". ROOT/etc/default/tls\ncertbot renew ${OPTIONS:-}\n",
+            "etc/default/tls": 'HOOK=push\nOPTIONS="--post-hook $HOOK"\n',
+        },
     ],
 )
 def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: dict[str, str]) -> None:
@@ -183,7 +198,7 @@ def test_certbot_stops_only_when_the_last_user_is_gone(host: Host, file: str, te
     certificate = host.add_lineage("a.test")
     host.link("etc/ssl/link.pem", certificate)
     host.write({file: text, f"{file}.bak": text, "etc/ssl/copy.pem": Path(certificate).read_text()})
-    assert f"(/{file})" in host.stop()
+    assert f"  /{file}:1: " in host.stop()
     assert not host.is_stopped()
     host.write({file: f"# {text}", "etc/other.conf": f"{LIVE}-0001/cert.pem ROOT/etc/letsencrypt"})
     assert "certbot no longer renews" in host.stop()
@@ -199,6 +214,65 @@ def test_certificate_in_the_system_trust_store_is_neither_proposed_nor_discovere
     host.link("etc/ssl/cert.pem", f"etc/ssl/{name}")
     assert len(host.list_candidates()) == count
     assert len(service_config.UnmanagedCertificateScanner().scan_config_files(None)) == count
+
+
+def test_script_of_a_job_is_named_and_searched_wherever_it_is(host: Host) -> None:
+    host.add_lineage("a.test")
+    host.write(
+        {
+            "var/spool/cron/crontabs/root": "30 3 * * 1 ROOT/root/renew.sh\n",
+            "root/renew.sh": "#!/bin/sh\ncertbot renew -q\nROOT/root/export\n",
+            "root/export": f"#!/bin/sh\nopenssl pkcs12 -export -in {LIVE}/fullchain.pem\n",
+        }
+    )
+    output = host.stop()
+    assert "/root/renew.sh (script of the cron job in /var/spool/cron/crontabs/root)" in output
+    assert ("/root/export:2: export reads" in output, host.is_stopped()) == (True, False)
+
+
+@pytest.mark.parametrize("output", [">> ROOT/var/log/letsencrypt/cron", "| tee -a ROOT/var/log/letsencrypt/a.log"])
+def test_job_that_appends_to_the_log_of_certbot_is_no_reader(host: Host, output: str) -> None:
+    log = f"Storing the certificate:\n{Path(host.add_lineage('a.test')).read_text()}"
+    host.write({"var/log/letsencrypt/cron": log, "var/log/letsencrypt/a.log": log})
+    host.write({"etc/cron.d/renew": f"0 3 * * * root certbot renew {output}\n"})
+    host.stop()
+    assert host.is_stopped()
+
+
+LEGO_CONFIG = """
+storage: tls
+hooks: {deploy: {command: push secret}}
+challenges: {own: {http: {address: ":8888"}}, files: {http: {webroot: /srv}}}
+certificates: {a.test: {challenge: CHALLENGE, domains: [a.test]}, b.test: {challenge: http-01}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("command", "challenge", "needs_port_80"),
+    [
+        ("lego run --path ROOT/root/tls -d a.test --http --http.address :8888 --deploy-hook 'push secret'", "", False),
+        ("lego run --path ROOT/root/tls -d a.test --http --pre-hook push", "", True),
+        ("lego", "own", False),
+        ("cd ROOT/root && lego", "http-01", True),
+        ("lego --config ROOT/root/.lego.yml", "files", False),
+    ],
+)
+def test_options_and_configuration_file_of_lego_5_are_read(
+    host: Host, command: str, challenge: str, *, needs_port_80: bool
+) -> None:
+    host.write(
+        {
+            "root/tls/certificates/a.test.crt": leaf(names=("a.test",)) + CA,
+            "root/tls/certificates/a.test.json": "{}",
+            "root/.lego.yml": LEGO_CONFIG.replace("CHALLENGE", challenge),
+            "home/u/.lego.yml": "certificates: [",
+            "etc/cron.d/lego": f"0 3 * * * root {command}\n",
+        }
+    )
+    (certificate,) = survey.HostSurvey(host.places).client_certificates
+    (hook,) = certificate.hooks
+    assert (hook.split()[0], "secret" in hook, certificate.needs_port_80) == ("push", False, needs_port_80)
+    assert (".lego.yml" in certificate.jobs[0]) == bool(challenge)
 
 
 def test_hook_of_another_certificate_is_a_user(host: Host) -> None:
@@ -227,7 +301,7 @@ def test_client_of_another_user_claims_no_file_of_root(host: Host) -> None:
 
 def test_link_in_the_folder_of_a_service_is_a_use(host: Host) -> None:
     host.link("etc/cockpit/ws-certs.d/a.cert", host.add_lineage("a.test"))
-    assert "used by cockpit" in host.stop()
+    assert "a.cert: cockpit reads" in host.stop()
 
 
 def test_overridden_mail_settings_are_no_use(host: Host) -> None:
@@ -247,7 +321,7 @@ def test_overridden_mail_settings_are_no_use(host: Host) -> None:
             "etc/dovecot/local.conf": "ssl_cert = </new.pem\n",
         }
     )
-    assert "used by dovecot (/etc/dovecot/conf.d/20-sni.conf)." in host.stop()
+    assert re.findall(r"(\S+): \w+ reads", host.stop()) == ["/etc/dovecot/conf.d/20-sni.conf:2"]
     assert renewals.list_port_80_certificates(host.places)
     host.write({"etc/dovecot/conf.d/20-sni.conf": ""})
     host.stop()
@@ -315,7 +389,6 @@ def test_copy_of_acme_sh_is_found_with_its_hook_and_job(host: Host) -> None:
     assert [hook.partition(" in ")[0] for hook in candidate.hooks] == ["systemctl reload nginx (Le_ReloadCmd"]
     host.write({"etc/nginx/sites": ""})
     output = host.stop()
-    assert "with the cron job in /var/spool/cron/root." in output
     assert "run: acme.sh --home /root/.acme.sh --remove -d a.test --ecc" in output
 
 

@@ -1,0 +1,200 @@
+"""Stops another ACME client's renewal of each certificate that nothing serves or reads any more.
+
+Nothing is deleted, and the client's timer stays, because other certificates and an undo need both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.setup.agent_files import (
+    AgentInstallation,
+    HostSetupMetadata,
+    list_undoable_setups,
+    save_undo_record,
+)
+from acme_manager.agent.setup.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.inventory import acme_sh, certbot
+from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate
+from acme_manager.agent.setup.inventory.readers import describe_readers
+from acme_manager.agent.setup.inventory.renewals import (
+    find_replaced_certificates,
+    is_stopped_certbot_renewal,
+    list_renewal_files,
+    resume_renewals,
+)
+from acme_manager.agent.setup.inventory.served import find_serving_ports, read_installed_leaves
+from acme_manager.agent.setup.inventory.survey import SEARCH_INCOMPLETE, HostSurvey
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+
+@attrs.frozen(kw_only=True)
+class RenewalStop:
+    """The stop of one certificate's renewals. The `obstacles` say what still serves or reads the certificate."""
+
+    certificate: ClientCertificate
+    obstacles: Sequence[str]
+    warnings: Sequence[str]
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether `apply` can stop the renewals. Only certbot has a setting for that."""
+        return self.certificate.client == CERTBOT and not self.obstacles
+
+    @property
+    def needs_user(self) -> bool:
+        """Whether the user has work left. Only a job shows that lego still renews a certificate."""
+        if self.obstacles or self.certificate.client == ACME_SH:
+            return True
+        return self.certificate.client == LEGO and bool(self.certificate.jobs)
+
+    def describe(self) -> Iterator[str]:
+        """Yield what will become of the renewals, what depends on them, and what the user has to do."""
+        certificate = self.certificate
+        instruction = _format_stop_instruction(certificate)
+        if self.obstacles:
+            yield f"\n{certificate} keeps its renewals, because the certificate may still be in use:"
+            yield from (f"  {obstacle}" for obstacle in self.obstacles)
+            yield "  Switch each service or script to the agent's files, and reload the services."
+            yield f"  To stop the renewals regardless, {instruction}"
+        elif self.is_automatic:
+            yield f"\ncertbot will no longer renew its certificate {certificate.name}."
+        else:
+            yield f"\nNothing was found to serve or read {certificate}."
+            yield f"  To stop the renewals, {instruction}"
+        if certificate.hooks:
+            yield "\n    ".join(["  These hooks and scripts depend on the renewals:", *certificate.hooks])
+        yield from (f"  Warning: {warning}" for warning in self.warnings)
+
+    def apply(self) -> str:
+        """Turn certbot's renewal off, and return the result for the user."""
+        certificate = self.certificate
+        try:
+            certbot.set_autorenew(Path(certificate.renewal_file), enabled=False)
+        except (OSError, AcmeManagerError) as error:
+            return (
+                f"certbot still renews its certificate {certificate.name}, because its settings can't be changed: "
+                f"{error}. To stop the renewals, {_format_stop_instruction(certificate)}"
+            )
+        return f"certbot no longer renews its certificate {certificate.name} (autorenew = False). Its files remain."
+
+
+@attrs.frozen
+class StopPlan:
+    """The stops of some certificates' renewals, and `warnings` about what could not be examined."""
+
+    stops: Sequence[RenewalStop]
+    warnings: Sequence[str] = ()
+
+    @property
+    def automatic_stops(self) -> Sequence[RenewalStop]:
+        """The stops that need no work of the user."""
+        return [stop for stop in self.stops if stop.is_automatic]
+
+    @property
+    def is_applied(self) -> bool:
+        """Whether the renewals of all automatic stops are off now."""
+        files = (Path(stop.certificate.renewal_file) for stop in self.automatic_stops)
+        return all(map(is_stopped_certbot_renewal, files))
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines for a confirmation."""
+        for stop in self.stops:
+            yield from stop.describe()
+        yield from (f"Warning: {warning}." for warning in self.warnings)
+
+    def apply(self, places: AgentInstallation) -> Sequence[str]:
+        """Make the automatic stops as a change that `setup --undo` reverts, and return the results. Raises OSError."""
+        certificates = [stop.certificate for stop in self.automatic_stops]
+        names = format_truncated_name_list([certificate.name for certificate in certificates])
+        record = HostSetupMetadata(
+            name=names,
+            web_server="",
+            own=(),
+            edited=(),
+            uses=(),
+            was_enabled=is_agent_service_enabled(places),
+            description=f"the stop of certbot's renewals of {names}",
+            renewal_files=list_renewal_files(certificates),
+        )
+        save_undo_record(places.undo_records, record)
+        return [stop.apply() for stop in self.automatic_stops]
+
+
+def plan_stop_of_replaced_certificates(places: AgentInstallation) -> StopPlan:
+    """Plan to stop the renewals of each certificate for whose names the agent has a certificate. Blocks."""
+    survey = HostSurvey(places)
+    return _plan_stops(places, survey, find_replaced_certificates(survey, _list_installed_names(places)))
+
+
+def stop_renewals(places: AgentInstallation, certificates: Sequence[ClientCertificate]) -> Sequence[str]:
+    """Stop these renewals as a part of a migration, which has its own undo record. Return the lines to print."""
+    if not certificates:
+        return []
+    survey = HostSurvey(places)
+    files = {certificate.file for certificate in certificates}
+    renewed = [current for current in survey.client_certificates if current.file in files and current.is_renewed]
+    plan = _plan_stops(places, survey, renewed)
+    return [*plan.describe(), *(stop.apply() for stop in plan.automatic_stops)]
+
+
+def resume_needed_renewals(places: AgentInstallation) -> Sequence[str]:
+    """Resume each renewal that a setup has stopped, if a service reads its files again. Return the lines to print."""
+    recorded = {file for setup in list_undoable_setups(places.undo_records) for file in setup.metadata.renewal_files}
+    stopped = {file for file in recorded if is_stopped_certbot_renewal(Path(file))}
+    if not stopped:
+        return []
+    survey = HostSurvey(places)
+    lines = list[str]()
+    for certificate in survey.client_certificates:
+        if certificate.renewal_file in stopped and survey.select_references(certificate, survey.references):
+            failures = resume_renewals([certificate.renewal_file])
+            lines += failures or [f"certbot renews its certificate {certificate.name} again."]
+    return lines
+
+
+def _list_installed_names(places: AgentInstallation) -> set[str]:
+    now = SystemClock().now()
+    leaves = read_installed_leaves(places).values()
+    return {name for leaf in leaves if leaf.ends > now and not leaf.client_only for name in leaf.names}
+
+
+def _plan_stops(places: AgentInstallation, survey: HostSurvey, certificates: Sequence[ClientCertificate]) -> StopPlan:
+    if not certificates:
+        return StopPlan(())
+    ports = find_serving_ports(places, certificates)
+    installed_names = _list_installed_names(places)
+    stops = []
+    for certificate in certificates:
+        obstacles = [
+            *(f"Port {port} serves the certificate." for port in ports.by_file.get(certificate.file, ())),
+            *describe_readers(survey.select_references(certificate, survey.references), survey.web_servers),
+        ]
+        if not survey.is_complete:
+            obstacles.append(f"Other readers are unknown, because {SEARCH_INCOMPLETE}.")
+        warnings = [
+            f"{user.location} still names the old files, but no site includes that file. Change its paths before you "
+            "use the file again."
+            for user in survey.list_users(survey.select_references(certificate, survey.leftovers))
+        ]
+        other_names = [name for name in certificate.names if not is_name_covered(installed_names, name)]
+        if other_names:
+            warnings.append(f"the agent has no certificate for {format_truncated_name_list(other_names)}.")
+        stops.append(RenewalStop(certificate=certificate, obstacles=obstacles, warnings=warnings))
+    silent_ports = [f"port {port} did not answer a TLS handshake in time" for port in ports.unanswered]
+    return StopPlan(stops, [*survey.problems, *silent_ports])
+
+
+def _format_stop_instruction(certificate: ClientCertificate) -> str:
+    if certificate.client == CERTBOT:
+        return f"add the line `autorenew = False` directly below [renewalparams] in {certificate.renewal_file}."
+    if certificate.client == ACME_SH:
+        return f"run: {acme_sh.format_remove_command(certificate)}"
+    jobs = " and ".join(certificate.jobs) or "lego's job, if there is one (no cron job or timer was found)"
+    return f"remove {certificate.name} from {jobs}."
