@@ -26,8 +26,11 @@ from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.proposal import (
+    accept_given_names,
     build_proposal,
     choose_candidates,
+    describe_lost_settings,
+    describe_overridden_reasons,
     describe_proposal,
     describe_unused_certificates,
 )
@@ -92,14 +95,16 @@ def _propose(
     migration.enrolls_host = not places.config.exists()
     proposed = migration.candidates
     if preview.given_names:
-        proposed = {key: replace(proposed[key], reason=None) for key in _list_expected_keys(migration, preview)}
+        proposed = {key: accept_given_names(proposed[key]) for key in _list_expected_keys(migration, preview)}
     proposal = build_proposal(proposed, inventory, uses_port_80=migration.may_use_port_80)
+    preview = client.preview(enrollment_token, proposal)
     print(f"\nThis host proposes these certificates from the issuer {preview.issuer}, with the owner {preview.owner}:")
-    print_lines(describe_proposal(proposal, proposed))
+    print_lines(describe_proposal(proposal, proposed, preview))
     if flags.dry_run:
         return preview
     # Whoever gives the names in advance has not seen these consequences.
     has_consequences = migration.may_use_port_80 or any(item.stops for item in proposal.certificates)
+    has_consequences |= prompter.is_interactive and bool(preview.unselected_reasons)
     if preview.given_names and has_consequences and not confirm(prompter, "Continue?", assume_yes=flags.yes):
         raise Conflict("Nothing was changed. You can run the same command again.")
     migration.save(places)
@@ -110,7 +115,9 @@ def _list_expected_keys(migration: Migration, status: MigrationStatus) -> list[s
     """Return the candidates for the names that were given in advance, or else the default selection."""
     candidates = migration.candidates.items()
     if not status.given_names:
-        return [key for key, candidate in candidates if candidate.reason is None]
+        return [
+            key for key, candidate in candidates if candidate.reason is None and key not in status.unselected_reasons
+        ]
     return [key for key, candidate in candidates if any(map(set(candidate.names).issuperset, status.given_names))]
 
 
@@ -139,6 +146,7 @@ def _wait_for_confirmation(client: MigrationClient, status: MigrationStatus) -> 
     if status.state is MigrationState.PROPOSED:
         raise Conflict(f"nobody has confirmed the proposal yet, so nothing was changed. {_CONTINUE_ADVICE}")
     print_lines(f"Warning: {warning}" for warning in status.warnings)
+    print_lines(describe_overridden_reasons(status))
     if not status.certificates:
         client.migration.get_file(client.host.places).unlink()
         reason = (
@@ -195,4 +203,5 @@ def _describe_result(certificate: MigratedCertificate) -> str:
         result = "installed, but needs a manual step"
     else:
         result = f"not migrated, and stays with {renewals[0].client}" if renewals else "not migrated"
-    return f"  {certificate.name}: {result}\n{indent(certificate.detail, '    ')}".rstrip()
+    detail = "\n".join(filter(None, [certificate.detail, *describe_lost_settings(certificate)]))
+    return f"  {certificate.name}: {result}\n{indent(detail, '    ')}".rstrip()

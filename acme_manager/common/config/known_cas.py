@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -29,3 +30,11 @@ KNOWN_CAS: Mapping[str, KnownCa] = {
         KnownCa("actalis", "Actalis", "https://acme-api.actalis.com/acme/directory", requires_eab=True),
     )
 }
+
+
+def extract_acme_host(url: str) -> str:
+    """Return the host and port in a URL of an ACME server; empty for an invalid URL. The rest may contain secrets."""
+    try:
+        return urlsplit(url).netloc.rpartition("@")[2].lower().removesuffix(":443")
+    except ValueError:
+        return ""

@@ -58,6 +58,21 @@ class SwitchOutcome(enum.StrEnum):
 
 
 @attrs.frozen(kw_only=True)
+class CurrentCa:
+    """The CA that has issued a host's current certificate.
+
+    - `key_id`: the certificate's authority key identifier, in hexadecimal.
+    - `acme_host`: the host and any port of the ACME server at which the old client orders the certificate.
+    - `is_private`: true if the host trusts the CA, but the certificate is in no Certificate Transparency log.
+    """
+
+    name: str = ""
+    key_id: str = ""
+    acme_host: str = ""
+    is_private: bool = False
+
+
+@attrs.frozen(kw_only=True)
 class ProposedCertificate:
     """A certificate that a host proposes.
 
@@ -67,7 +82,10 @@ class ProposedCertificate:
     - `used_by`: the sites and services that will get the certificate.
     - `old_client`: the ACME client that renews the current certificate, such as `certbot`.
     - `replaces_trusted`: true if the current certificate is not a staging or self-signed certificate.
-    - `unselected_reason`: why the certificate is not selected by default.
+    - `unselected_reason`: why the certificate is not selected by default. The server adds its own reasons.
+    - `reuse_key`, `profile`: the old client's settings, which the new certificate gets too.
+    - `requires_profile`: true if the old client accepts no other profile.
+    - `current_ca`: is compared with the issuer's CA, and is not stored.
     - `stops`: the renewals and hooks that will stop.
     """
 
@@ -78,6 +96,10 @@ class ProposedCertificate:
     old_client: str = ""
     replaces_trusted: bool = False
     unselected_reason: str = ""
+    reuse_key: bool = False
+    profile: str = ""
+    requires_profile: bool = False
+    current_ca: CurrentCa | None = None
     stops: tuple[str, ...] = ()
 
 
@@ -99,7 +121,7 @@ class ProposalParams:
     """An enrollment token (`code`), and the `proposal` of a `host`. Without a proposal, nothing is changed.
 
     `secret` is a random text of at least 32 characters, which authenticates the host's later requests.
-    `machine_id` is as in the host's reports.
+    `machine_id` is as in the host's reports. A `draft` is a proposal that the server only examines.
     """
 
     code: str = attrs.field(default="", repr=False)
@@ -107,6 +129,7 @@ class ProposalParams:
     host: str = ""
     machine_id: str = ""
     proposal: HostProposal | None = None
+    draft: HostProposal | None = None
 
 
 @attrs.frozen(kw_only=True)
@@ -154,9 +177,9 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `route_names`: the names whose HTTP-01 challenges the host has to pass to the server.
     - `reused`: true if the host receives an existing certificate and its key.
     - `error`: why the order has failed or waits for approval, with the fix.
-    - `uid`, `key_type` and `entry` (for `client-config.yml`) are set once the certificate is issued.
     - `needs_route`: true if the certificate is issued, and the built-in HTTP-01 responder validates its names. Unlike
       `route_names`, this also applies to names whose challenges already reach the server.
+    - `uid`, `key_type`, `reuse_key` and `entry` (for `client-config.yml`) are set once the certificate is issued.
     """
 
     key: str
@@ -167,6 +190,7 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     uid: str = ""
     key_type: str = ""
+    reuse_key: bool = False
     entry: dict[str, str | int | bool] = {}
     needs_route: bool = False
 
@@ -179,6 +203,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `confirmation_url`: the page on which a person confirms the proposal.
     - `certificates`: the selected certificates; empty before the confirmation.
     - `warnings`: why names that were given in advance get no certificate.
+    - `unselected_reasons`: by key, why certificates of the proposal or draft are not selected by default.
     - `lacks_heartbeat`: true if the server calls no heartbeat monitor.
     - `token`: the host's new API token, only in the response that creates the token.
     """
@@ -192,5 +217,6 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     confirmation_url: str = ""
     certificates: tuple[SelectedCertificate, ...] = ()
     warnings: tuple[str, ...] = ()
+    unselected_reasons: dict[str, str] = {}
     lacks_heartbeat: bool = False
     token: str = ""

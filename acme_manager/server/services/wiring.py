@@ -334,6 +334,7 @@ def make_services(
 
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
     discovery = build_discovery_inventory(deps, core.host_reports)
+    tlsa = build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse)
     features = FeatureServices(
         approvals=approvals,
         bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),
@@ -344,7 +345,7 @@ def make_services(
         endpoints=build_endpoint_services(
             deps, endpoints, discovery, private_cas, core.orders.store, core.host_reports, core.token_users
         ),
-        tlsa=build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse),
+        tlsa=tlsa,
         client_orders=_build_client_orders(deps, core),
         search=build_search_services(deps, core),
         migrations=build_migration_services(
@@ -354,6 +355,7 @@ def make_services(
             administration.enrollment,
             administration.preflight,
             administration.impact.analyzer,
+            tlsa,
         ),
     )
 

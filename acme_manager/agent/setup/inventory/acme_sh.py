@@ -25,6 +25,7 @@ from acme_manager.agent.setup.inventory.jobs import (
     read_shell_variables,
 )
 from acme_manager.agent.setup.inventory.model import ACME_SH, ClientCertificate
+from acme_manager.common.config.known_cas import extract_acme_host
 
 _HOME_OPTIONS = ("--home", "--config-home", "--cert-home", "LE_WORKING_DIR", "LE_CONFIG_HOME")
 _HOOK_SETTINGS = ("Le_PreHook", "Le_RenewHook", "Le_ReloadCmd", "Le_DeployHook", "Le_PostHook")
@@ -104,6 +105,10 @@ def _build_certificate(
         scripts=[str(file), *list_hook_programs(hooks)],
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         needs_port_80=_NO_VALUE in modes and settings.get("Le_HTTPPort", "") in {"", "80"},
+        acme_host=extract_acme_host(settings.get("Le_API", "")),
+        reuses_key=settings.get("Le_ForceNewDomainKey") != "1",
+        profile=settings.get("Le_Certificate_Profile", ""),
+        requires_profile=bool(settings.get("Le_Certificate_Profile")),
         has_own_listener=_NO_VALUE in modes,
         uses_dns_01=all(mode.startswith("dns") for mode in modes),
         webroots=list(map(str, select_absolute_paths(modes))),

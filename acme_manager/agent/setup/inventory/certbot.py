@@ -11,6 +11,7 @@ from acme_manager.agent.setup.inventory.host_files import list_matching_paths, r
 from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_hook_programs
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
+from acme_manager.common.config.known_cas import extract_acme_host
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 
@@ -18,6 +19,7 @@ _DEFAULT_HOME = "etc/letsencrypt"
 _CLI_FILES = (f"{_DEFAULT_HOME}/cli.ini", "root/.config/letsencrypt/cli.ini")
 _HOOK_SETTINGS = ("pre_hook", "renew_hook", "deploy_hook", "post_hook")
 _HOOK_OPTIONS = ("--pre-hook", "--renew-hook", "--deploy-hook", "--post-hook")
+_PROFILE_SETTINGS = ("required_profile", "preferred_profile")  # in order of precedence
 _FALSE_VALUES = frozenset({"false", "no", "off", "0"})
 _CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
 # cli.ini also allows `--name value` and `name: value`.
@@ -48,14 +50,15 @@ def read_certificates(
         *(file.parents[2] for file in used_files if file.match("live/*/*.pem")),
     ]
     job_files = select_absolute_paths(value for job in jobs for value in job.list_values("--config", "-c"))
-    shared_hooks = [
-        hook for file in (*list_matching_paths(root, *_CLI_FILES), *job_files) for hook in _read_hooks(file)
-    ]
+    shared_files = [*list_matching_paths(root, *_CLI_FILES), *job_files]
+    shared_hooks = [hook for file in shared_files for hook in _read_hooks(file)]
+    overrides = _read_overrides(shared_files, jobs)
     shared_hooks += [hook for job in jobs for hook in job.list_hooks(*_HOOK_OPTIONS)]
     for home in dict.fromkeys(homes):
         folder_hooks = list(_list_folder_hooks(home))
         for renewal_file in list_matching_paths(home, "renewal/*.conf"):
-            yield _read_certificate(renewal_file, [*_read_hooks(renewal_file), *folder_hooks, *shared_hooks], jobs)
+            hooks = [*_read_hooks(renewal_file), *folder_hooks, *shared_hooks]
+            yield _read_certificate(renewal_file, hooks, jobs, overrides)
 
 
 def is_autorenew_enabled(renewal_file: Path) -> bool:
@@ -79,24 +82,40 @@ def set_autorenew(renewal_file: Path, *, enabled: bool) -> None:
     write_config_file_atomically(renewal_file, text.encode("utf-8", "surrogateescape"))
 
 
-def _read_certificate(renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[ScheduledJob]) -> ClientCertificate:
-    settings = _read_settings(renewal_file)
+def _read_overrides(files: Sequence[Path], jobs: Sequence[ScheduledJob]) -> Mapping[str, str]:
+    """Return the settings for the key and the profile that take precedence over each renewal file."""
+    settings = {name: value for file in files for name, value in _read_settings(file).items()}
+    for job in jobs:
+        if job.has_flag("--reuse-key"):
+            settings["reuse_key"] = "True"
+    return {name: settings[name] for name in ("reuse_key", *_PROFILE_SETTINGS) if name in settings}
+
+
+def _read_certificate(
+    renewal_file: Path, hooks: Sequence[Hook], jobs: Sequence[ScheduledJob], overrides: Mapping[str, str]
+) -> ClientCertificate:
+    settings = {**_read_settings(renewal_file), **overrides}
     home = renewal_file.parents[1]
     name = renewal_file.stem
     live_folder = home / "live" / name
-    links = [settings[kind] for kind in ("cert", "privkey", "chain", "fullchain") if settings.get(kind)]
+    locations = {} if _has_foreign_paths(settings, live_folder) else settings
+    links = [locations[kind] for kind in ("cert", "privkey", "chain", "fullchain") if locations.get(kind)]
     return ClientCertificate(
         client=CERTBOT,
         name=name,
         home=str(home),
-        file=settings.get("fullchain") or str(live_folder / "fullchain.pem"),
-        paths=[str(live_folder), settings.get("archive_dir") or str(home / "archive" / name), *links],
+        file=locations.get("fullchain") or str(live_folder / "fullchain.pem"),
+        paths=[str(live_folder), locations.get("archive_dir") or str(home / "archive" / name), *links],
         renewal_file=str(renewal_file),
         hooks=describe_hooks(hooks, jobs),
         scripts=list_hook_programs(hooks),
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         is_renewed=is_autorenew_enabled(renewal_file),
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
+        acme_host=extract_acme_host(settings.get("server", "")),
+        reuses_key=settings.get("reuse_key", "false").lower() not in _FALSE_VALUES,
+        profile=next((settings[name] for name in _PROFILE_SETTINGS if settings.get(name)), ""),
+        requires_profile=bool(settings.get("required_profile")),
         has_own_listener=settings.get("authenticator") == "standalone",
         uses_dns_01=any("dns" in settings.get(name, "") for name in ("authenticator", "pref_challs")),
         webroots=_list_webroots(settings) if settings.get("authenticator") == "webroot" else (),
@@ -108,6 +127,14 @@ def _list_webroots(settings: Mapping[str, str]) -> Sequence[str]:
     folders = [folder.strip(" \"'") for folder in settings.get("webroot_path", "").split(",")]
     folders += [folder for name, folder in settings.items() if "." in name]
     return list(dict.fromkeys(map(str, select_absolute_paths(folders))))
+
+
+def _has_foreign_paths(settings: Mapping[str, str], live_folder: Path) -> bool:
+    """Return True if a renewal file has the paths of a container, which mounts certbot's folder in another place."""
+    named_folder = Path(settings.get("fullchain", "")).parent
+    if named_folder.parts[-2:] != live_folder.parts[-2:]:
+        return False
+    return os.path.realpath(named_folder) != os.path.realpath(live_folder) and os.path.isdir(live_folder)  # noqa: PTH112 never raises
 
 
 def _read_settings(file: Path) -> Mapping[str, str]:

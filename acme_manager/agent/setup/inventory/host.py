@@ -32,6 +32,8 @@ from acme_manager.domain.certificates.keys import (
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.health.reasons import MAX_USUAL_ACME_LIFETIME_SECONDS
+from acme_manager.domain.hosts.migration import CurrentCa
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 # The CA/Browser Forum's policies for extended, organization and individual validation.
 _IDENTITY_VALIDATION_POLICIES = frozenset({"2.23.140.1.1", "2.23.140.1.2.2", "2.23.140.1.2.3"})
@@ -58,6 +60,13 @@ def take_inventory(places: AgentInstallation) -> HostInventory:
     survey = HostSurvey(places)
     trust = TrustStore(read_trusted_roots(None))
     problems = list(survey.problems)
+    mod_md_names = sorted(name for sites in survey.web_servers for name in sites.mod_md_names)
+    if mod_md_names:
+        problems.append(
+            f"Apache's mod_md gets the certificates of {format_truncated_name_list(mod_md_names)}, so these sites are "
+            "not proposed. To migrate a site, first replace its MDomain line with SSLCertificateFile and "
+            "SSLCertificateKeyFile lines for the present files"
+        )
     groups = defaultdict(list)
     for used in _list_used_certificates(survey):
         leaf = LeafCertificate.from_certificate(survey.read_chain(used.file)[0])
@@ -124,7 +133,27 @@ def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trus
         is_trusted=any(_has_trusted_root(survey.read_chain(used.file), trust) for used in group),
         renewals=renewals,
         reason=next(filter(None, reasons), None),
+        ca=_describe_ca(survey, group, trust),
     )
+
+
+def _describe_ca(survey: HostSurvey, group: Sequence[_UsedCertificate], trust: TrustStore) -> CurrentCa | None:
+    """Return the CA of a group, and prefer a private CA. Returns None for a self-signed certificate."""
+    cas = []
+    for used in group:
+        chain = survey.read_chain(used.file)
+        leaf = chain[0]
+        if is_self_issued(leaf):
+            continue
+        key_id = find_x509_extension(leaf, x509.AuthorityKeyIdentifier)
+        ca = CurrentCa(
+            name=leaf.issuer.rfc4514_string(),
+            key_id=key_id.key_identifier.hex() if key_id and key_id.key_identifier else "",
+            acme_host=used.renewal.acme_host if used.renewal else "",
+            is_private=not _is_publicly_logged(leaf) and _has_trusted_root(chain, trust),
+        )
+        cas.append(ca)
+    return max(cas, key=lambda ca: ca.is_private, default=None)
 
 
 def _has_trusted_root(chain: Sequence[x509.Certificate], trust: TrustStore) -> bool:
@@ -162,7 +191,7 @@ def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
 
     A site whose certificate file is missing counts too. The web server's configuration test later reports that file.
     """
-    taken_names = {name for sites in survey.web_servers for name in sites.covered_names}
+    taken_names = {name for sites in survey.web_servers for name in (*sites.covered_names, *sites.mod_md_names)}
     for sites in survey.web_servers:
         for site_names, file in sites.site_files:
             names = [name for name in _select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]

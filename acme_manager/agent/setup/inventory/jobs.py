@@ -74,6 +74,10 @@ class ScheduledJob(msgspec.Struct, frozen=True, kw_only=True):
                 values.append(value if separator else following)
         return values
 
+    def has_flag(self, *options: str) -> bool:
+        """Return True if the job has one of these boolean options or variables, without the value false."""
+        return any(value.lower() not in {"false", "0"} for value in self.list_values(*options))
+
     def list_hooks(self, *options: str) -> list[Hook]:
         """Return the hooks that the job sets with these options."""
         return [

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.inventory.host_files import (
     find_in_home_folders,
     list_matching_paths,
+    read_settings_text,
     select_absolute_paths,
 )
 from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_hook_programs
 from acme_manager.agent.setup.inventory.lego_config import expand_config_file
 from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
+from acme_manager.common.config.known_cas import extract_acme_host
 
 _USUAL_HOMES = (".lego", "etc/lego", "var/lib/lego", "var/snap/lego/common/.lego")
+_CERTIFICATE_URL = re.compile(r'"certUrl"\s*:\s*"([^"]*)"')
 _FILE_SUFFIXES = (".crt", ".key", ".pem", ".pfx")
 _HOOK_OPTIONS = (
     *("--renew-hook", "--run-hook"),  # lego 4
@@ -38,6 +42,7 @@ def read_certificates(
             name = metadata_file.stem.replace("_.", "*.", 1)
             own_jobs = [job for job in jobs if _may_renew(job, name)]
             hooks = [hook for job in own_jobs for hook in job.list_hooks(*_HOOK_OPTIONS)]
+            profile = _find_profile(own_jobs)
             yield ClientCertificate(
                 client=LEGO,
                 name=name,
@@ -48,10 +53,25 @@ def read_certificates(
                 scripts=list_hook_programs(hooks),
                 jobs=list(dict.fromkeys(job.description for job in own_jobs)),
                 needs_port_80=any(map(_listens_on_port_80, own_jobs)),
+                acme_host=_read_acme_host(metadata_file),
+                reuses_key=any(job.has_flag("--reuse-key", "LEGO_REUSE_KEY") for job in own_jobs),
+                profile=profile,
+                requires_profile=bool(profile),
                 has_own_listener=any(map(_has_own_listener, own_jobs)),
                 uses_dns_01=bool(own_jobs) and all(job.list_values("--dns") for job in own_jobs),
                 webroots=[folder for job in own_jobs for folder in job.list_values("--http.webroot")],
             )
+
+
+def _read_acme_host(metadata_file: Path) -> str:
+    url = _CERTIFICATE_URL.search(read_settings_text(metadata_file))
+    return extract_acme_host(url[1]) if url else ""
+
+
+def _find_profile(jobs: Sequence[ScheduledJob]) -> str:
+    """Return the profile in the jobs' commands, unless an unknown variable has the profile."""
+    profiles = (profile for job in jobs for profile in job.list_values("--profile", "LEGO_PROFILE"))
+    return next((profile for profile in profiles if "$" not in profile), "")
 
 
 def _may_renew(job: ScheduledJob, name: str) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from acme_manager.domain.hosts.migration import CurrentCa
+
 CERTBOT = "certbot"
 ACME_SH = "acme.sh"
 LEGO = "lego"
@@ -41,6 +43,10 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     has_own_listener: bool = False  # on any port, to which a web server may forward the challenges
     uses_dns_01: bool = False  # for all names
     webroots: Sequence[str] = ()  # the folders below which the client writes its HTTP-01 responses
+    acme_host: str = ""  # of the CA's ACME server
+    reuses_key: bool = False
+    profile: str = ""
+    requires_profile: bool = False  # the client does not fall back to the CA's default profile
 
     def __str__(self) -> str:
         return f"{self.client}'s certificate {self.name}"
@@ -68,6 +74,17 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     is_trusted: bool = False
     renewals: Sequence[ClientCertificate] = ()  # several, if sites use duplicates such as NAME and NAME-0001
     reason: SkipReason | None = None
+    ca: CurrentCa | None = None
+
+    @property
+    def reuses_key(self) -> bool:
+        """Whether an old client keeps the private key at renewals."""
+        return any(renewal.reuses_key for renewal in self.renewals)
+
+    @property
+    def profile(self) -> str:
+        """The CA's profile that an old client requests."""
+        return next((renewal.profile for renewal in self.renewals if renewal.profile), "")
 
     @property
     def web_servers(self) -> Sequence[str]:

@@ -10,12 +10,14 @@ import attrs
 
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.setup.new_host import list_running_config_files
+from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 PLACEHOLDER_FILE_NAMES = frozenset({"ssl-cert-snakeoil.pem", "localhost.crt"})  # from Debian's and Red Hat's packages
+_MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 
 
 @attrs.frozen(kw_only=True)
@@ -26,6 +28,7 @@ class WebServerSites:
     certificate_files: Collection[Path]
     site_files: Sequence[tuple[Sequence[str], Path]]  # the names and the file of each site
     covered_names: Collection[str]  # that get a certificate for that name
+    mod_md_names: Collection[str] = ()  # whose certificates Apache orders itself
     folder: Path
     loaded_files: Collection[str]  # by any instance, with links resolved
 
@@ -54,6 +57,7 @@ def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[Co
         certificate_files=sorted(certificate_files),
         site_files=list(_list_site_files(listeners.values(), main_file)),
         covered_names=_list_covered_names(listeners.values(), has_own_acme_client=name == "caddy"),
+        mod_md_names=_list_mod_md_names(files, listeners.values()) if name == "apache" else (),
         folder=main_file.parent if has_own_folder else main_file,
         loaded_files=set(map(os.path.realpath, loaded_files)),
     )
@@ -70,6 +74,21 @@ def _list_covered_names(listeners: Collection[Listener], *, has_own_acme_client:
 
     names = {name for listener in listeners for name in listener.names}
     return {name for name in names if any(is_covered(name, listener) for listener in listeners)}
+
+
+def _list_mod_md_names(files: PlannedConfigFiles, listeners: Collection[Listener]) -> set[str]:
+    """Return the names of the sites with a managed domain, to which mod_md adds the site's other names by default."""
+    directives, _ = apache.read_configuration(files)
+    managed = [
+        word.lower()
+        for directive in directives
+        if directive.name in _MOD_MD_DIRECTIVES
+        for member in (directive, *directive.children)
+        if member is directive or member.name == "mdmember"
+        for word in member.words[1:]
+    ]
+    sites = (names for listener in listeners for names, _ in listener.site_files)
+    return {name for names in sites if any(is_name_covered(managed, name) for name in names) for name in names}
 
 
 def _list_site_files(listeners: Collection[Listener], main_file: Path) -> Iterator[tuple[Sequence[str], Path]]:

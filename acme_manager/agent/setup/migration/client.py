@@ -43,9 +43,10 @@ class MigrationClient:
     host: HostEnroller
     migration: Migration
 
-    def preview(self, enrollment_token: str) -> MigrationStatus:
-        """Return what an enrollment token is for, without using it."""
-        return self.host.send_with_api_token(partial(self._send_with_client, "", ProposalParams(code=enrollment_token)))
+    def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:
+        """Return what an enrollment token is for, and what the server would not select, without using the token."""
+        params = ProposalParams(code=enrollment_token, draft=draft)
+        return self.host.send_with_api_token(partial(self._send_with_client, "", params))
 
     def propose(self, enrollment_token: str, proposal: HostProposal) -> MigrationStatus:
         """Submit the proposal, which uses up the enrollment token."""

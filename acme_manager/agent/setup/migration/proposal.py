@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import HostInventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser, SkipReason
 from acme_manager.agent.setup.inventory.renewals import describe_continuing_renewal, describe_stopping_renewal
+from acme_manager.agent.setup.migration.state import MigratedCertificate
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers, get_web_server_name
-from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, HostProposal, ProposedCertificate
+from acme_manager.domain.hosts.migration import (
+    MAX_PROPOSED_CERTIFICATES,
+    HostProposal,
+    MigrationStatus,
+    ProposedCertificate,
+)
 
 PORT_80_NOTE = (
     "No web server listens on port 80. If a name needs HTTP-01, the agent's relay will listen there. The relay keeps "
@@ -21,7 +29,7 @@ _SKIP_REASONS = {
     SkipReason.PURCHASED: (
         "no known ACME client was found, and the certificate's lifetime or validation level suggests a purchase"
     ),
-    SkipReason.PRIVATE: "the certificate is self-signed, or from a private CA",
+    SkipReason.PRIVATE: "the certificate is self-signed",
 }
 
 
@@ -49,13 +57,25 @@ def _build_given_candidate(names: Sequence[str], found: Sequence[Candidate]) -> 
         if server:
             name = get_web_server_name(server)
             users = [FileUser(service=name, location=str(server.locate_main_file()), web_server=name)]
+    cautious = max((candidate for candidate in related if candidate.file), key=_may_change_ca, default=None)
     return Candidate(
         names=names,
         users=users,
         key_type=next((candidate.key_type for candidate in related if candidate.key_type), ""),
         is_trusted=any(candidate.is_trusted for candidate in related),
         renewals=[renewal for candidate in related for renewal in candidate.renewals],
+        reason=cautious.reason if cautious else None,
+        ca=cautious.ca if cautious else None,
     )
+
+
+def _may_change_ca(candidate: Candidate) -> bool:
+    return candidate.reason is not None or (candidate.ca is not None and candidate.ca.is_private)
+
+
+def accept_given_names(candidate: Candidate) -> Candidate:
+    """Return a candidate whose names were given in advance, so that a missing certificate is no reason for doubt."""
+    return replace(candidate, reason=None) if candidate.reason is SkipReason.NO_TLS else candidate
 
 
 def build_proposal(
@@ -69,6 +89,8 @@ def build_proposal(
             "If their certificates are selected, these services need a manual step, which the command will print: "
             f"{', '.join(services)}."
         )
+    notes += _describe_unknown_clients(candidates.values())
+    notes += _describe_carried_settings(candidates.values())
     notes += describe_unused_certificates(inventory)
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(
@@ -83,12 +105,72 @@ def build_proposal(
             used_by=tuple(map(str, candidate.users)),
             old_client=", ".join(sorted({renewal.client for renewal in candidate.renewals})),
             replaces_trusted=candidate.is_trusted,
-            unselected_reason=_SKIP_REASONS[candidate.reason] if candidate.reason else "",
+            unselected_reason=_explain_skip_reason(candidate),
+            reuse_key=candidate.reuses_key,
+            profile=candidate.profile,
+            requires_profile=any(renewal.requires_profile for renewal in candidate.renewals),
+            current_ca=candidate.ca,
             stops=tuple(line.strip() for renewal in candidate.renewals for line in describe_stopping_renewal(renewal)),
         )
         for key, candidate in candidates.items()
     )
     return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))
+
+
+def _explain_skip_reason(candidate: Candidate) -> str:
+    if candidate.reason is SkipReason.PRIVATE and candidate.ca:
+        return f"the certificate is from the CA '{candidate.ca.name}', which this host does not trust"
+    return _SKIP_REASONS[candidate.reason] if candidate.reason else ""
+
+
+def _describe_unknown_clients(candidates: Collection[Candidate]) -> Iterator[str]:
+    names = [
+        candidate.names[0]
+        for candidate in candidates
+        if candidate.file and not (candidate.renewals or candidate.reason)
+    ]
+    if names:
+        yield (
+            f"No known ACME client (certbot, acme.sh or lego) was found for: {', '.join(names)}. Any other client "
+            "keeps running, until you remove the names there."
+        )
+
+
+def _describe_carried_settings(candidates: Collection[Candidate]) -> Iterator[str]:
+    """Yield a note for each setting of the old clients that the new certificates get."""
+    reusing = [candidate.names[0] for candidate in candidates if candidate.reuses_key]
+    if reusing:
+        yield f"These certificates get a new key once, and keep that key at renewals: {', '.join(reusing)}."
+    for profile in sorted({candidate.profile for candidate in candidates if candidate.profile}):
+        names = [candidate.names[0] for candidate in candidates if candidate.profile == profile]
+        yield f"These certificates keep the profile '{profile}', if the issuer offers that profile: {', '.join(names)}."
+
+
+def describe_lost_settings(certificate: MigratedCertificate) -> Iterator[str]:
+    """Yield the old client's settings that an installed certificate lacks.
+
+    The CA may lack the profile, the certificate may have existed before, and a server of 0.5.0 ignores both settings.
+    """
+    selection = certificate.selection
+    candidate = certificate.candidate
+    if certificate.is_abandoned or not selection.entry:
+        return
+    command = f"acme-manager certificate update {certificate.identity}"
+    if candidate.reuses_key and not selection.reuse_key:
+        yield f"Unlike the old client, each renewal replaces the key. To keep the key, run `{command} --reuse-key`."
+    if candidate.profile and selection.entry.get("profile") != candidate.profile:
+        yield (
+            f"The certificate lacks the old client's profile '{candidate.profile}'. To choose one of the CA's "
+            f"profiles, run `{command} --profile PROFILE`."
+        )
+
+
+def describe_overridden_reasons(status: MigrationStatus) -> Iterator[str]:
+    """Yield a warning for each selected certificate that would not be selected by default."""
+    for selection in status.certificates:
+        reason = status.unselected_reasons.get(selection.key)
+        if reason and reason != _SKIP_REASONS[SkipReason.NO_TLS]:
+            yield f"Warning: {selection.names[0]} is selected, although {reason}."
 
 
 def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
@@ -103,13 +185,19 @@ def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
         yield f"Not proposed, because no service was found to use the files: {', '.join(unused)}."
 
 
-def describe_proposal(proposal: HostProposal, candidates: Mapping[str, Candidate]) -> Iterator[str]:
-    """Yield the proposal's lines for the host's terminal."""
+def describe_proposal(
+    proposal: HostProposal, candidates: Mapping[str, Candidate], status: MigrationStatus
+) -> Iterator[str]:
+    """Yield the proposal's lines for the host's terminal. `status` is the server's answer to the draft."""
+    label = "Warning" if status.given_names else "Not selected by default"
     for certificate in proposal.certificates:
         yield f"  {', '.join(certificate.names)}"
         yield f"    Used by: {', '.join(certificate.used_by) or 'no service that was found'}"
-        if certificate.unselected_reason:
-            yield f"    Not selected by default: {certificate.unselected_reason}"
+        if certificate.current_ca:
+            yield f"    Issued by: {certificate.current_ca.name}"
+        reason = status.unselected_reasons.get(certificate.key, certificate.unselected_reason)
+        if reason:
+            yield f"    {label}: {reason}"
         for renewal in candidates[certificate.key].renewals:
             yield from (f"    {line}" for line in describe_continuing_renewal(renewal))
         if certificate.stops:

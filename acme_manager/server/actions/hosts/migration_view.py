@@ -15,7 +15,7 @@ from acme_manager.domain.hosts.migration import (
     ProposedCertificate,
     SwitchOutcome,
 )
-from acme_manager.domain.orders.http_challenge import describe_challenge
+from acme_manager.server.actions.hosts.migration_defaults import explain_unselected, predict_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration
 
@@ -36,7 +36,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A proposed certificate. `used_by`, `old_client`, `stops` and most reasons are the host's own claims.
 
     - `selected`: the default before the confirmation, and the decision afterwards.
-    - `missing_names`: the names that are missing from DNS, and can be dropped.
+    - `missing_names`: the names that are missing from DNS.
     - `challenge`: how the CA would validate the names; empty after the decision, or if nothing is validated.
     - `obstacle`: why the certificate can't be selected.
     - `reuses`: the ID of the managed certificate whose existing key the host receives, unless names are dropped.
@@ -137,21 +137,6 @@ def _keeps_old_client(certificate: MigrationCertificateResponse) -> bool:
     return certificate.outcome is SwitchOutcome.MIGRATED and bool(certificate.old_client) and not certificate.stops
 
 
-def _predict_challenge(migration: Migration, proposed: ProposedCertificate) -> tuple[str, str]:
-    """Return the challenge, and any fix that it needs. The server probes the names only after the confirmation."""
-    services = current_services()
-    planned = migration.build_planned_certificate(proposed.names)
-    provider, responder = services.features.migrations.planner.resolve_challenges(planned)
-    has_credentials = all(services.dns_solvers.has_credentials_for(name, migration.owner) for name in proposed.names)
-    fix = services.features.migrations.planner.explain_missing_dns_challenge(planned)
-    if fix:
-        has_provider = has_credentials or services.certificates.request_choices.list_usable_providers()
-        return "DNS-01", "" if has_provider else fix
-    if responder and has_credentials:
-        return "DNS-01, unless HTTP-01 challenges already reach the server", ""
-    return describe_challenge(provider, responder), ""
-
-
 def _describe_certificate(
     migration: Migration, proposed: ProposedCertificate, state: MigrationState
 ) -> MigrationCertificateResponse:
@@ -160,8 +145,8 @@ def _describe_certificate(
     challenge = ""
     unselected_reason = proposed.unselected_reason
     if state is MigrationState.PROPOSED and not reused:
-        challenge, missing_credentials = _predict_challenge(migration, proposed)
-        unselected_reason = "; ".join(filter(None, [unselected_reason, missing_credentials]))
+        challenge, _ = predict_challenge(migration, proposed)
+        unselected_reason = explain_unselected(migration, proposed)
     response = MigrationCertificateResponse(
         key=proposed.key,
         names=proposed.names,

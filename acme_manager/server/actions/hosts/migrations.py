@@ -150,6 +150,14 @@ def _describe_for_audit(migration: Migration, name_lists: Collection[Sequence[st
     return "; ".join([f"migration {migration.id}", f"issuer {migration.issuer}", *map(",".join, name_lists)])
 
 
+async def examine_draft(migration: Migration, draft: HostProposal | None) -> Migration:
+    """Return a migration with the examined draft, and never with a stored proposal. Raises InvalidRequest."""
+    if draft is None or migration.host:  # the proposal that follows the draft gets the error about a used command
+        return replace(migration, proposal=HostProposal())
+    planner = current_services().features.migrations.planner
+    return await planner.examine_proposal(replace(migration, proposal=normalize_proposal(draft)))
+
+
 async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, proposal: HostProposal) -> Migration:
     """As the leader, store a host's only proposal. Raises InvalidRequest, AccessDenied, Conflict, NotFound."""
     services = current_services()
@@ -189,8 +197,14 @@ def _require_same_proposal(migration: Migration, secret: str, proposal: HostProp
             f"a new install command. To stop that host, run 'acme-manager host decline {migration.id}'. "
             f"{LEAKED_INSTALL_COMMAND_ADVICE}"
         )
-    if proposal != migration.proposal:
+    if _remove_reasons(proposal) != _remove_reasons(migration.proposal):
         raise Conflict("a submitted proposal can't be changed: create a new install command")
+
+
+def _remove_reasons(proposal: HostProposal) -> HostProposal:
+    """Return a proposal without the fields that the server's examination changes."""
+    certificates = (attrs.evolve(proposed, unselected_reason="", current_ca=None) for proposed in proposal.certificates)
+    return attrs.evolve(proposal, certificates=tuple(certificates))
 
 
 def _require_extensible_token(migration: Migration, host: EnrollingHost) -> None:

@@ -31,7 +31,9 @@ from acme_manager.server.actions.hosts.enrollment import (
     identify_enrolling_host,
     throttling_wrong_codes,
 )
+from acme_manager.server.actions.hosts.migration_defaults import explain_unselected
 from acme_manager.server.actions.hosts.migrations import (
+    examine_draft,
     record_host_results,
     require_usable_command,
     start_orders,
@@ -75,7 +77,8 @@ async def propose_host_certificates() -> Response:
     await require_usable_command(migration)
     if params.proposal is None:
         current_request().skip_audit_as_unchanged()
-        return json_response(replace(_build_status(migration), certificates=(), warnings=()))
+        examined = await examine_draft(migration, params.draft)
+        return json_response(replace(_build_status(examined), certificates=(), warnings=()))
     validate_host_name(params.host)
     validate_machine_id(params.machine_id)
     _attribute_request_to_host(replace(migration, host=params.host))
@@ -181,6 +184,7 @@ def _attribute_request_to_host(migration: Migration) -> None:
 
 
 def _build_status(migration: Migration) -> MigrationStatus:
+    reasons = {proposed.key: explain_unselected(migration, proposed) for proposed in migration.proposal.certificates}
     return MigrationStatus(
         id=migration.id,
         state=migration.state,
@@ -191,6 +195,7 @@ def _build_status(migration: Migration) -> MigrationStatus:
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
         warnings=migration.warnings,
+        unselected_reasons={key: reason for key, reason in reasons.items() if reason},
         lacks_heartbeat=not current_services().settings.config.common.heartbeat_url,
     )
 
@@ -213,6 +218,7 @@ def _convert_selection(migration: Migration, selection: Selection) -> SelectedCe
         selected,
         uid=certificate.ref.uid,
         key_type=encryption_to_key_type(certificate.encryption),
+        reuse_key=certificate.reuse_key,
         entry=build_agent_config_entry(certificate),
         needs_route=current_services().issuers.uses_builtin_http01(certificate),
     )

@@ -36,7 +36,7 @@ routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 
 @attrs.frozen(kw_only=True)
 class MigrationConfirmationParams:
-    """The `keys` of the certificates to migrate, and the names to leave out because they are missing from DNS."""
+    """The `keys` of the certificates to migrate, and the names to leave out, such as those missing from DNS."""
 
     keys: tuple[str, ...] = ()
     drop_names: tuple[str, ...] = ()

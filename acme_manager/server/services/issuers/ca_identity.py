@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from acme_manager.common.config.known_cas import KNOWN_CAS
+from acme_manager.common.config.known_cas import KNOWN_CAS, extract_acme_host
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -32,7 +32,7 @@ def identify_ca(config: IssuerConfig) -> IssuingCa:
     if config.type == VAULT_PKI:
         return parse_ca_id(f"{_ENGINE_PREFIX}{config.engine}/{config.role}", config.name)
     url = urlsplit(config.ca_dir_url)
-    host = url.netloc.rpartition("@")[2].lower().removesuffix(":443")
+    host = extract_acme_host(config.ca_dir_url)
     if host in _KIND_BY_HOST:
         return parse_ca_id(host, config.name)
     path_hash = hashlib.sha256(url.path.rstrip("/").encode()).hexdigest()[:_HASH_CHARACTERS]
@@ -49,6 +49,11 @@ def parse_ca_id(ca_id: str, issuer: str) -> IssuingCa:
     if role in ROLES:
         purposes = frozenset(purpose for purpose in ("server", "client") if ROLES[role][f"{purpose}_flag"])
     return IssuingCa(id=ca_id, issuer=issuer, authority=engine, kind=CaKind.PRIVATE, purposes=purposes)
+
+
+def get_acme_host(ca: IssuingCa) -> str:
+    """Return the host of a CA's ACME server, as `extract_acme_host` does; empty for a PKI engine."""
+    return "" if ca.id.startswith(_ENGINE_PREFIX) else ca.id.partition("#")[0]
 
 
 def is_leftover_from_staging(certificate: Certificate, find_ca: Callable[[str], IssuingCa | None]) -> bool:

@@ -211,7 +211,8 @@ class MigratingHost:
 
     def _replace_server_and_relay(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def send(_client, path, params):
-            self._record(f"POST {path}")
+            if not (path == "" and params.draft):
+                self._record(f"POST {path}")
             return self.server.answer(path, params)
 
         def get_marker(socket):

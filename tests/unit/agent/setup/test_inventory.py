@@ -18,10 +18,12 @@ from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
 from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
-from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers import apache, nginx
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
+from acme_manager.domain.hosts.migration import CurrentCa
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.certbot_files import CA, leaf, write
 from tests.unit.agent.setup.nginx_site import use_nginx_site
@@ -131,6 +133,76 @@ def test_certificate_of_an_unknown_client_is_selected_unless_it_looks_purchased(
     host.write({"etc/ssl/a.pem": leaf(names=("a.test",), days=days, policy=policy) + CA})
     host.add_site("a.test", "ROOT/etc/ssl/a.pem")
     assert [candidate.reason for candidate in host.list_candidates()] == [reason]
+
+
+ACME_SH_FILE = "root/.acme.sh/a.test/a.test.conf"
+LEGO_JOB = "0 3 * * * root lego --path ROOT/tls -d a.test --http renew"
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({RENEWAL: "server = https://CA.test:443/secret\nreuse_key = False"}, ("ca.test", False, "", False)),
+        ({RENEWAL: "reuse_key = True\npreferred_profile = short"}, ("", True, "short", False)),
+        ({RENEWAL: "required_profile = long\npreferred_profile = short"}, ("", False, "long", True)),
+        ({RENEWAL: "", "etc/letsencrypt/cli.ini": "reuse-key = true"}, ("", True, "", False)),
+        ({RENEWAL: "", "etc/cron.d/tls": "0 3 * * * root certbot renew --reuse-key"}, ("", True, "", False)),
+        ({ACME_SH_FILE: "Le_Domain='a.test'\nLe_API='https://ca.test:9/dir'"}, ("ca.test:9", True, "", False)),
+        (
+            {ACME_SH_FILE: "Le_Domain='a.test'\nLe_ForceNewDomainKey='1'\nLe_Certificate_Profile='short'"},
+            ("", False, "short", True),
+        ),
+        (
+            {"tls/certificates/a.test.json": '{"certUrl": "https://ca.test/cert/1"}', "etc/cron.d/tls": LEGO_JOB},
+            ("ca.test", False, "", False),
+        ),
+        (
+            {"tls/certificates/a.test.json": "{}", "etc/cron.d/tls": f"{LEGO_JOB} --reuse-key --profile short"},
+            ("", True, "short", True),
+        ),
+    ],
+)
+def test_ca_key_reuse_and_profile_of_each_client_are_read(
+    host: Host, files: dict[str, str], expected: tuple[str, bool, str, bool]
+) -> None:
+    folders = ("etc/letsencrypt/live/a.test/fullchain.pem", "root/.acme.sh/a.test/fullchain.cer")
+    host.write(dict.fromkeys([*folders, "tls/certificates/a.test.crt"], leaf(names=("a.test",)) + CA) | files)
+    (found,) = survey.HostSurvey(host.places).client_certificates
+    assert (found.acme_host, found.reuses_key, found.profile, found.requires_profile) == expected
+
+
+def test_trusted_ca_without_certificate_transparency_is_private(host: Host) -> None:
+    host.add_site("a.test", host.add_lineage("a.test", settings="server = https://ca.test/dir\n"))
+    (candidate,) = host.list_candidates()
+    assert candidate.ca == CurrentCa(name="O=Some CA", acme_host="ca.test", is_private=True)
+
+
+def test_certbot_in_a_container_is_found_beside_its_renewal_file(host: Host) -> None:
+    host.add_site("a.test", host.add_lineage("a.test"))
+    host.write(
+        {
+            "srv/certbot/live/a.test/fullchain.pem": leaf(names=("a.test", "b.test")) + CA,
+            "srv/certbot/renewal/a.test.conf": f"fullchain = {LIVE}/fullchain.pem\n",
+        }
+    )
+    host.add_site("b.test", "ROOT/srv/certbot/live/a.test/fullchain.pem")
+    homes = [[renewal.home for renewal in candidate.renewals] for candidate in host.list_candidates()]
+    assert homes == [[f"{host.root}/etc/letsencrypt"], [f"{host.root}/srv/certbot"]]
+
+
+@pytest.mark.parametrize("managed", ["MDomain A.test", "<MDomainSet other.test>\nMDMember a.test\n</MDomainSet>"])
+def test_site_of_mod_md_is_no_site_without_a_certificate(
+    host: Host, monkeypatch: pytest.MonkeyPatch, managed: str
+) -> None:
+    monkeypatch.setattr(apache, "_get_config_folder", lambda: host.root / "etc/apache2")
+    monkeypatch.setattr(survey, "detect_web_servers", lambda: {"apache": apache.WEB_SERVER})
+    monkeypatch.setattr(WebServerDriver, "require_safe_to_run", lambda *_: None)
+    managed_site = "<VirtualHost *:443>\nServerName a.test\nServerAlias www.a.test\nSSLEngine on\n</VirtualHost>"
+    plain_site = "<VirtualHost *:80>\nServerName plain.test\n</VirtualHost>"
+    host.write({"etc/apache2/apache2.conf": f"{managed}\n{managed_site}\n{plain_site}\n"})
+    found = inventory.take_inventory(host.places)
+    assert [candidate.names for candidate in found.candidates if candidate.names] == [["plain.test"]]
+    assert "mod_md gets the certificates of a.test" in found.problems[0]
 
 
 @pytest.mark.parametrize("reason", ["hook", "script"])

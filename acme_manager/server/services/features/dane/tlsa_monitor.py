@@ -204,7 +204,7 @@ class TlsaMonitor:
         for name in ports:
             if name in self._skip_until and name not in known_names:
                 continue
-            name_records = await self._resolve_tlsa_records(name)
+            name_records = await self.resolve_tlsa_records(name)
             if name_records:
                 records[name] = name_records
             elif name_records is None and name in known_names:
@@ -216,7 +216,7 @@ class TlsaMonitor:
         elif previous is not None:
             self._results.remove(certificate.key)
 
-    async def _resolve_tlsa_records(self, name: str) -> Sequence[TlsaRecord] | None:
+    async def resolve_tlsa_records(self, name: str) -> Sequence[TlsaRecord] | None:
         """Return the TLSA records that a DANE client's resolver finds, or None if the lookup fails."""
         try:
             with trio.fail_after(_LOOKUP_TIMEOUT_SECONDS):

@@ -55,6 +55,10 @@ _OTHER_HOST_ADVICE = (
     "The CA's request has not reached this host's challenge route. Check that all A and AAAA records of the name lead "
     "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`."
 )
+_MOVED_NAME_ADVICE = (
+    "If a name has moved to another machine, run a new install command, and confirm its proposal with "
+    "`acme-manager host confirm HOST --drop NAME`."
+)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -157,7 +161,8 @@ class MigrationOrders:
         missing_challenge = self.planner.explain_missing_dns_challenge(planned)
         if missing_challenge:
             raise InvalidRequest(missing_challenge)
-        params = migration.build_request(selection)
+        profile = await self.planner.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
+        params = attrs.evolve(migration.build_request(selection), profile=profile)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
             await self._check_request(self.rights.get_caller(migration), params)
@@ -226,6 +231,8 @@ def _explain_failure(error: AcmeManagerError, selection: Selection) -> str:
     advice = format_advice(select_steps(cause.runbook_key or cause.name, is_admin=False))
     if selection.route_names and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
         advice = _OTHER_HOST_ADVICE
+    if len(selection.names) > 1 and cause.runbook_key in set(Http01Fault):
+        advice = f"{advice} {_MOVED_NAME_ADVICE}"
     return f"{clean_host_text(str(error)).rstrip('.')}. {advice}".strip()
 
 

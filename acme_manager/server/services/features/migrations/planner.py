@@ -24,12 +24,17 @@ from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.versions.model import CaKind
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.record import Migration, ReusableCertificate, Selection
 from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
 from acme_manager.server.services.preflight.request import CHECK_TIMEOUT_SECONDS, PreflightRequest
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+DNS_CREDENTIALS_ADVICE = (
+    "add DNS credentials for the zones of the certificate's names on the DNS providers page, or with "
+    "'acme-manager dns create NAME --provider PROVIDER --zone DOMAIN'"
+)
 _MAX_CONCURRENT_NAME_CHECKS = 16
 
 
@@ -39,6 +44,7 @@ class MigrationPlanner:
 
     deps: NodeDeps
     authorization: CertificateAuthorizer
+    changes: MigrationChangeFinder
 
     def is_staging(self, migration: Migration) -> bool:
         """Return True if the migration's issuer uses a staging CA."""
@@ -76,10 +82,7 @@ class MigrationPlanner:
         """Return the fix for a wildcard that would be ordered with HTTP-01; empty for other certificates."""
         _, responder = self.resolve_challenges(planned)
         if responder and any(name.wildcard for name in planned.identifiers):
-            return (
-                "a wildcard needs DNS-01: add DNS credentials for the zones of the certificate's names on the DNS "
-                "providers page, or with 'acme-manager dns create NAME --provider PROVIDER --zone DOMAIN'"
-            )
+            return f"a wildcard needs DNS-01: {DNS_CREDENTIALS_ADVICE}"
         return ""
 
     async def find_reusable(
@@ -114,21 +117,37 @@ class MigrationPlanner:
         )
 
     async def examine_proposal(self, migration: Migration) -> Migration:
-        """Return the migration with its missing names, and with the reusable certificates unless these are fixed."""
+        """Return the migration with the server's reasons, its missing names, and any new reusable certificates."""
         name_lists = [proposed.names for proposed in migration.proposal.certificates]
-        missing_names = await self._find_missing_names({name for names in name_lists for name in names})
+        proposal = migration.proposal
+
+        async def add_unselected_reasons() -> None:
+            nonlocal proposal
+            proposal = await self.changes.add_unselected_reasons(proposal, migration.issuer)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(add_unselected_reasons)
+            nursery.start_soon(self._look_up_delegations, migration)
+            missing_names = await self._find_missing_names({name for names in name_lists for name in names})
         reusable = migration.reusable if migration.given_names else await self.find_reusable(migration, name_lists)
-        return replace(migration, missing_names=missing_names, reusable=reusable)
+        return replace(migration, proposal=proposal, missing_names=missing_names, reusable=reusable)
+
+    async def _look_up_delegations(self, migration: Migration) -> None:
+        """Follow the CNAME records through which DNS credentials can validate the names of another zone."""
+        planned = [migration.build_planned_certificate(proposed.names) for proposed in migration.proposal.certificates]
+        with trio.move_on_after(CHECK_TIMEOUT_SECONDS):
+            await map_concurrently(
+                self.deps.issuers.refresh_automatic_challenge, planned, max_concurrency=_MAX_CONCURRENT_NAME_CHECKS
+            )
 
     def select(self, migration: Migration, keys: Sequence[str], dropped_names: Collection[str]) -> Migration:
         """Return the migration with a person's selection. Raises InvalidRequest."""
         if not keys:
             raise InvalidRequest("select at least one certificate, or decline the proposal", "keys")
+        proposed_names = {name for proposed in migration.proposal.certificates for name in proposed.names}
         for name in dropped_names:
-            if name not in migration.missing_names:
-                raise InvalidRequest(
-                    f"'{name}' can't be dropped: drop only proposed names that are missing from DNS", "drop_names"
-                )
+            if name not in proposed_names:
+                raise InvalidRequest(f"'{name}' can't be dropped: drop only proposed names", "drop_names")
         for proposed in map(migration.get_proposed, dict.fromkeys(keys)):
             names = tuple(name for name in proposed.names if name not in dropped_names)
             if not names:

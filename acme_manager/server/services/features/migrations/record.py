@@ -152,6 +152,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             san=",".join(selection.names[1:]),
             key_type=selection.key_type,
             dns_challenge=selection.dns_challenge,
+            reuse_key=self.get_proposed(selection.key).reuse_key,
             labels=self._label,
         )
 

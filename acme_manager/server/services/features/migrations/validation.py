@@ -73,6 +73,7 @@ def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str
 
 
 def _normalize_certificate(proposed: ProposedCertificate) -> ProposedCertificate:
+    ca = proposed.current_ca
     return attrs.evolve(
         proposed,
         names=_parse_names(proposed.names, "proposal"),
@@ -80,6 +81,8 @@ def _normalize_certificate(proposed: ProposedCertificate) -> ProposedCertificate
         used_by=tuple(map(clean_host_text, proposed.used_by)),
         old_client=clean_host_text(proposed.old_client),
         unselected_reason=clean_host_text(proposed.unselected_reason),
+        profile=clean_host_text(proposed.profile),
+        current_ca=attrs.evolve(ca, name=clean_host_text(ca.name)) if ca else None,
         stops=tuple(map(clean_host_text, proposed.stops)),
     )
 

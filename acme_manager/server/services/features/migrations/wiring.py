@@ -6,6 +6,8 @@ import attrs
 
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
+from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
@@ -35,11 +37,16 @@ def build_migration_services(
     enrollment: HostEnrollment,
     preflight: PreflightChecker,
     impact: ImpactAnalyzer,
+    tlsa: TlsaMonitor,
 ) -> MigrationServices:
     """Build the services. They have no workers, because the host drives a migration."""
     authorization = core.certificates.authorization
     store = MigrationStore(deps, access.invitations)
-    planner = MigrationPlanner(deps=deps, authorization=authorization)
+    planner = MigrationPlanner(
+        deps=deps,
+        authorization=authorization,
+        changes=MigrationChangeFinder(deps=deps, tlsa=tlsa),
+    )
     rights = MigrationRights(
         state=deps.state, identities=access.identities, commands=access.install_commands, authorization=authorization
     )

@@ -54,6 +54,10 @@ class MigratingHost:
             await self.client.post("/api/v1/invitation/migration", json=body, headers=self.headers), expect
         )
 
+    async def examine(self, *certificates):
+        body = {"code": self.code, "draft": {"certificates": certificates}}
+        return await _read(await self.client.post("/api/v1/invitation/migration", json=body), 200)
+
     async def send(self, step, expect=200, **fields):
         body = {"id": self.id, "secret": self.secret, **fields}
         response = await self.client.post(f"/api/v1/invitation/migration/{step}", json=body, headers=self.headers)

@@ -60,7 +60,7 @@ async def test_host_gets_only_what_the_person_has_confirmed():
         assert (blog["selected"], blog["unselected_reason"]) == (False, "a hook  [2J")
         await host.send("token", 409)
         await host.send("orders", 400, keys=[SHOP])
-        await host.decide("confirm", 400, keys=[SHOP], drop_names=[UNFORWARDED])
+        await host.decide("confirm", 400, keys=[SHOP], drop_names=[DEAD, "typo.example.com"])
         await host.decide("confirm", 400, keys=[SHOP])  # the order would fail
         await host.decide("confirm", keys=[SHOP], drop_names=[DEAD])
         await host.decide("confirm", 409, keys=[BLOG])
