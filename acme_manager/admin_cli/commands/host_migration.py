@@ -98,7 +98,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
 @_migration_argument
 @list_option("--select", "select", metavar="NAME", help="Also migrate the certificate with this name.")
 @list_option("--skip", "skip", metavar="NAME", help="Leave the certificate with this name unchanged.")
-@list_option("--drop", "drop", metavar="NAME", help="Leave out this name, which is missing from DNS.")
+@list_option("--drop", "drop", metavar="NAME", help="Leave out this name, which is retired or has moved.")
 @click.option("--drop-missing", is_flag=True, help="Leave out all names that are missing from DNS.")
 @click.option("--no-wait", is_flag=True, help="Don't wait for the host's results.")
 @confirmation_options
@@ -213,10 +213,9 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
     keys -= _find_keys(certificates, choices.skip)
     missing_names = {name for certificate in certificates for name in certificate["missing_names"]}
     dropped = {*map(str.lower, choices.drop), *(missing_names if choices.drop_missing else ())}
-    if not dropped <= missing_names:
-        raise InvalidInput(
-            f"{min(dropped - missing_names)} can't be dropped", "Drop only proposed names that are missing from DNS."
-        )
+    unknown_names = dropped.difference(name for certificate in certificates for name in certificate["names"])
+    if unknown_names:
+        raise InvalidInput(f"{min(unknown_names)} can't be dropped", "Drop only proposed names.")
     print_note("\n".join(_describe_proposal(migration, keys)))
     if can_prompt() and not (yes or any(choices) or session.is_dry_run):
         keys, dropped = _ask_about_exceptions(certificates)

@@ -58,6 +58,8 @@ async def test_script_confirms_a_selection_and_gets_the_results():
             assert text in preview
         await site.run("host confirm web-7", expect=2)
         await site.run("host confirm web-7 --skip typo.example.com --yes", expect=2)
+        await site.run("host confirm web-7 --drop typo.example.com --yes", expect=2)
+        await site.run(f"host confirm web-7 --drop {SHOP} --dry-run")
         await site.run(f"host confirm {host.id} --select {BLOG} --skip {UNFORWARDED} --drop-missing --yes --no-wait")
         assert await list_selected_names(host) == [[SHOP], [BLOG]]
         await host.order(SHOP, BLOG)

@@ -110,11 +110,3 @@ async def test_new_certificate_keeps_its_key_and_an_offered_profile(profile, is_
         issued = (await host.order(SHOP))[SHOP]
         assert (issued["reuse_key"], issued["entry"].get("profile", "")) == (True, ordered)
         assert [request.profile for request in api.harness.ca.requests] == [ordered]
-
-
-async def test_name_that_has_moved_to_another_machine_can_be_dropped():
-    async with open_api(lookup=make_lookup()) as api:
-        host = await MigratingHost.create(api.client)
-        await host.submit(propose(SHOP, BLOG))
-        confirmed = await host.decide("confirm", keys=[SHOP], drop_names=[BLOG])
-        assert confirmed["certificates"][0]["names"] == [SHOP]

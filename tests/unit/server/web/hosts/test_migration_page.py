@@ -45,6 +45,14 @@ async def test_table_has_a_row_for_each_certificate_and_shared_facts_once():
         assert [certificate["names"] for certificate in selected] == [[SHOP], [BLOG], [NEW_SITE]]
 
 
+async def test_name_that_has_moved_can_be_dropped():
+    async with open_proposal(propose(SHOP, BLOG), propose(NEW_SITE)) as (admin, host):
+        page = await admin.get(f"host-migration?id={host.id}")
+        assert (f"Drop {BLOG}" in page.text, f"Drop {NEW_SITE}" in page.text) == (True, False)
+        await admin.submit(page.form("host-migration"), drop_names=BLOG)
+        assert (await host.send("status"))["certificates"][0]["names"] == [SHOP]
+
+
 @pytest.mark.parametrize(
     ("fields", "names_command"),
     [({"old_client": "certbot"}, True), ({"old_client": "certbot", "stops": ["certbot stops"]}, False), ({}, False)],
