@@ -85,6 +85,9 @@ class MigrationRun:
         if migration.pending:
             print("Ordering the certificates...", flush=True)
             self._order()
+            with defer_interruption() as interruption:
+                print_lines(self._routes.add_for_reachable_names(interruption))
+                interruption.check()
         if migration.pending:
             print("Installing the certificates...", flush=True)
             self._install()

@@ -26,12 +26,14 @@ from acme_manager.agent.setup.agent_files import (
     record_changes_for_undo,
 )
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.certificate_route import describe_route_removal, release_routes
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.migration.removal import return_to_old_client
 from acme_manager.agent.setup.old_clients import resume_needed_renewals
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.retirement import plan_retirement
+from acme_manager.agent.setup.route_needs import list_routes
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -70,6 +72,9 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
     web_server_undo = plan_web_server_undo(removal.web_server_setups, places)
     print_lines([f"This removes {name} from {places.config}.", *removal.summary, *web_server_undo.summary])
     retirement = plan_retirement(places, {places.config: editor.text})
+    setups = list_undoable_setups(places.undo_records)
+    routes = [route for route in list_routes(setups) if route.identity in retirement.removed]
+    print_lines(describe_route_removal(routes))
     print_lines(retirement.require_no_readers(web_server_undo.edits, force=flags.force))
     action = f"Remove {name}"
     if flags.dry_run or not web_server_undo.confirm(SettingPrompter(), action, yes=flags.yes, force=flags.force):
@@ -85,20 +90,23 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         description=f"the removal of {name}",
         removed_identity=service.identity if isinstance(service, LocalService) else "",
     )
-    with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
-        notes = web_server_undo.apply(interruption, force=flags.force, disables_modules=False)
-        write_config_file_atomically(places.config, editor.text.encode())
+    with defer_interruption() as interruption:
+        with record_changes_for_undo(places.undo_records, record):
+            notes = list(web_server_undo.apply(interruption, force=flags.force, disables_modules=False))
+            write_config_file_atomically(places.config, editor.text.encode())
+            for file in removal.login_files:
+                file.unlink(missing_ok=True)
         remaining = places.load_config(pull_only=False)
+        # The routes change outside the record: an include line that an undo copies back would count as the user's.
         if isinstance(service, LocalService):
             _forget_service(service, remaining)
             if service.identity not in remaining.certificates_by_identity:
-                notes = [*notes, *return_to_old_client(places, service.identity, interruption)]
-            notes = [*notes, *resume_needed_renewals(places)]
-        for file in removal.login_files:
-            file.unlink(missing_ok=True)
+                notes += return_to_old_client(places, service.identity, interruption)
+            notes += resume_needed_renewals(places)
+        notes += release_routes(places, routes, setups, interruption)
         if UnfinishedSetup.find_for_service(places, get_service_key(service)):
             places.unfinished_setup.unlink()
-        notes = [*notes, *retirement.release_access()]
+        notes += retirement.release_access()
     print_lines([*notes, f"\n{name} was removed.", *describe_unused_certificates(config, remaining)])
     problems = HostEnroller.for_enrolled_host(places).run_agent_once().problems  # reports the removal to the server
     if problems:

@@ -18,16 +18,18 @@ from acme_manager.agent.cli.setup_session import (
     NO_SERVICE_NOTICE,
     RETRY_COMMAND,
     SetupSession,
-    describe_renewal,
+    find_server_certificate,
     install_certificate_files,
     require_installed,
 )
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
+from acme_manager.agent.setup.certificate_route import CertificateRoute, build_route_record
 from acme_manager.agent.setup.enroller import UnfinishedSetup
 from acme_manager.agent.setup.inventory import renewals
 from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.new_host import EnrolledEntry
+from acme_manager.agent.setup.renewal_check import RenewalOutlook, predict_renewal
 from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
@@ -55,6 +57,7 @@ class InstallPlan:
     reloaded_web_server: str = ""
     web_server_files: Sequence[Path] = ()  # that are edited
     switches_local_service: bool = False  # with a verification, so that another client's certificate is replaced
+    route: CertificateRoute | None = None  # is added after the target's changes
 
 
 def run_install_command(session: SetupSession, prompter: SettingPrompter, make_plan: Callable[[], InstallPlan]) -> int:
@@ -81,22 +84,22 @@ def run_install_command(session: SetupSession, prompter: SettingPrompter, make_p
         session.enroll()
         plan.setup.save(places)
         try:
-            headline = f"The settings for {record.name} are saved."
+            certificate = None
             if plan.entry:
                 outcome = install_certificate_files(session.host, [plan.entry], plan.config)
                 require_installed(session.host, outcome, plan.entry, plan.certificate_files)
-                renewal = describe_renewal(outcome, plan.entry.identity, places)
-                headline = f"The certificate for {record.name} is installed{renewal}."
+                certificate = find_server_certificate(outcome, plan.entry.identity)
             with plan.begin(interruption) as result:
                 start_agent_service(places)
+            route = plan.route.add(interruption) if plan.route else None
         except (AcmeManagerError, OSError) as error:
             raise Conflict(f"{error}\nTo try again, run `{RETRY_COMMAND}`.") from None
-    if not places.has_systemd_service:
-        print(f"\n{NO_SERVICE_NOTICE}")
-    print(*result.notes, f"\n{headline}", *result.lines, sep="\n")
-    if not result.is_complete:
+    outlook = predict_renewal(session.host, plan.setup.enrollment, certificate, route)
+    _print_result(plan, places, result, outlook)
+    if outlook.needs_manual_route or not result.is_complete:
         return EXIT_NOT_SERVED
-    print_lines(renewals.advise_stopping(replaced))
+    if not outlook.has_failed:
+        print_lines(renewals.advise_stopping(replaced))
     places.unfinished_setup.unlink()
     return 0
 
@@ -115,13 +118,27 @@ def build_undo_record(places: AgentInstallation, name: str, own_files: Sequence[
 
 
 def _build_plan_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
+    route = build_route_record(places, plan.setup.enrollment, plan.entry.identity, plan.route) if plan.entry else None
     return replace(
         build_undo_record(places, plan.setup.enrollment.title, plan.own_files),
         web_server=plan.reloaded_web_server,
         edited=[str(path) for path in plan.web_server_files],
         uses=plan.certificate_files,
         renewal_files=renewal_files,
+        route=route,
     )
+
+
+def _print_result(plan: InstallPlan, places: AgentInstallation, result: TargetResult, outlook: RenewalOutlook) -> None:
+    name = plan.setup.enrollment.title
+    headline = f"The settings for {name} are saved."
+    if plan.entry:
+        headline = f"The certificate for {name} is installed{outlook.clause}."
+    if not places.has_systemd_service:
+        print(f"\n{NO_SERVICE_NOTICE}")
+    print(*result.notes, f"\n{headline}", *result.lines, *outlook.lines, sep="\n")
+    if outlook.needs_manual_route:
+        print(f"To test the renewal again, run `{RETRY_COMMAND}`.")
 
 
 def _print_dry_run(record: HostSetupMetadata) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from textwrap import indent
 
@@ -36,6 +36,7 @@ from acme_manager.agent.setup.migration.proposal import (
 )
 from acme_manager.agent.setup.migration.sites import add_old_file_lines, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations, lock_migrations
+from acme_manager.agent.setup.renewal_check import describe_renewal_failures, fetch_renewal_failures
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.agent.setup.web_servers.change import merge_edits
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -183,16 +184,33 @@ def _run_migration(client: MigrationClient, status: MigrationStatus) -> int:
         raise
     migration.is_finished = len(migrated) == len(certificates)
     migration.save(places)
+    renewable = _test_renewals(client.host, migrated)
     print()
     if migrated:
-        print("The migrated certificates renew automatically." if places.has_systemd_service else NO_SERVICE_NOTICE)
+        if not places.has_systemd_service:
+            print(NO_SERVICE_NOTICE)
+        elif renewable:
+            print(f"The {'' if renewable == migrated else 'other '}migrated certificates renew automatically.")
         if status.lacks_heartbeat:
             print(_HEARTBEAT_ADVICE)
-        print_lines(advise_stopping(renewal for certificate in migrated for renewal in certificate.candidate.renewals))
+        print_lines(advise_stopping(renewal for certificate in renewable for renewal in certificate.candidate.renewals))
     if not migration.is_finished:
         print(f"Follow the advice above. Then finish the migration with `{RETRY_COMMAND}`.")
     print(_UNDO_ADVICE)
     return 0 if migration.is_finished and not status.warnings else EXIT_NOT_SERVED
+
+
+def _test_renewals(host: HostEnroller, certificates: Sequence[MigratedCertificate]) -> Sequence[MigratedCertificate]:
+    """Print the failures of the server's renewal test, and return the certificates without a failure."""
+    results = fetch_renewal_failures(host, [certificate.selection.entry for certificate in certificates])
+    renewable = []
+    for certificate, failures in zip(certificates, results, strict=True):
+        if failures:
+            has_route = bool(certificate.route_server or certificate.uses_port_80)
+            print_lines(describe_renewal_failures(certificate.name, failures, has_route=has_route))
+        else:
+            renewable.append(certificate)
+    return renewable
 
 
 def _describe_result(certificate: MigratedCertificate) -> str:

@@ -22,7 +22,6 @@ from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.times import parse_go_time
 
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
 NO_SERVICE_NOTICE = (
@@ -131,7 +130,7 @@ def require_installed(
     host: HostEnroller, outcome: AgentRunResult, entry: EnrolledEntry, required_files: Sequence[str]
 ) -> None:
     """Raise Conflict unless an agent run has installed the entry's certificate."""
-    installed = _find_server_certificate(outcome, entry.identity)
+    installed = find_server_certificate(outcome, entry.identity)
     if installed and installed.key != entry.certificate_key:
         raise Conflict(
             f"the entry '{entry.identity}' installs {installed.key} instead of {entry.certificate_key}, so "
@@ -143,16 +142,7 @@ def require_installed(
         raise Conflict("\n".join((message, *outcome.problems)))
 
 
-def _find_server_certificate(outcome: AgentRunResult, identity: str) -> Certificate | None:
+def find_server_certificate(outcome: AgentRunResult, identity: str) -> Certificate | None:
+    """Return the certificate that an agent run has found for an entry."""
     steps = (result.step for result in outcome.step_results)
     return next((step.server_certificate for step in steps if step.identity == identity), None)
-
-
-def describe_renewal(outcome: AgentRunResult, identity: str, places: AgentInstallation) -> str:
-    """Return the part of the summary that says who renews the certificate; empty if nothing can be promised."""
-    certificate = _find_server_certificate(outcome, identity)
-    if certificate is None:
-        return ""
-    if certificate.imported:
-        return f" and must be renewed manually before {parse_go_time(certificate.expires):%Y-%m-%d}"
-    return " and renews automatically" if places.has_systemd_service else ""

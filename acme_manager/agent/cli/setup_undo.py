@@ -26,6 +26,7 @@ from acme_manager.agent.setup.agent_files import (
     compute_reverted_agent_files,
     list_undoable_setups,
 )
+from acme_manager.agent.setup.certificate_route import describe_route_removal, undo_routes
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
 from acme_manager.agent.setup.migration.undo import (
@@ -35,6 +36,7 @@ from acme_manager.agent.setup.migration.undo import (
 )
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.retirement import list_export_sections, plan_retirement, require_reinstallable
+from acme_manager.agent.setup.route_needs import list_routes
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, describe_next_verification
 from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
@@ -79,6 +81,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     print_lines(_warn_about_restored_passwords(places, agent_files or {}))
     print_lines(web_server_undo.summary)
     print_lines(describe_migration_undo(places, selected_setups))
+    print_lines(describe_route_removal(list_routes(selected_setups)))
     retirement = plan_retirement(places, agent_files or {})
     print_lines(retirement.require_no_readers(web_server_undo.edits, force=flags.force))
     if flags.dry_run:
@@ -95,6 +98,7 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
         _revert_agent(places, agent_files or {}, selected_setups)
         config = _load_valid_config(places)
         notes = [*notes, *undo_migrations(places, selected_setups, earlier_setups, config, interruption)]
+        notes += undo_routes(places, selected_setups, earlier_setups, interruption)
         notes += retirement.release_access()  # last, as the server finds a migration's certificates by their grants
         undoes_install = not all(setup.metadata.description or setup.metadata.migration for setup in selected_setups)
         if undoes_install or _has_unfinished_service_changed(places, previous_config, config):

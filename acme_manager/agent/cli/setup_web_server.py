@@ -17,6 +17,8 @@ from acme_manager.agent.cli.setup_session import (
 )
 from acme_manager.agent.run import AgentRunResult
 from acme_manager.agent.setup.agent_service import start_agent_service
+from acme_manager.agent.setup.certificate_route import CertificateRoute, plan_certificate_route
+from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.new_host import record_left_out_names
@@ -49,10 +51,11 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
     server_name = get_web_server_name(server)
     plan = plan_host_setup(server, setup.enrollment, session.host, replaces_exact=setup.replace)
     configs = render_agent_configs(session.host.places, [plan])
+    route = plan_certificate_route(session.host, setup.enrollment, plan.change.edits) if server else None
     return InstallPlan(
         entry=plan.entry,
-        summary=list(_describe_plan(plan)),
-        question=_format_question(plan, server) if server else "",
+        summary=[*_describe_plan(plan), *(_describe_route(route) if route else ())],
+        question=_format_question(plan, server, route) if server else "",
         advice_if_declined=[f"{_OTHER_TARGETS_ADVICE}."],
         config=configs.initial,
         setup=replace(setup, web_server=server_name or NO_WEB_SERVER),
@@ -61,6 +64,7 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
         reloaded_web_server=server_name if plan.reloads_web_server else "",
         web_server_files=[edit.path for edit in plan.change.undoable_edits],
         switches_local_service=plan.reloads_web_server,
+        route=route,
     )
 
 
@@ -154,10 +158,21 @@ def _describe_plan(plan: HostSetupPlan) -> Iterator[str]:
         yield "\n  - ".join(["\nFor these names, you get the files and the lines to add yourself:", *reasons])
 
 
-def _format_question(plan: HostSetupPlan, server: WebServerDriver) -> str:
+def _describe_route(route: CertificateRoute) -> Iterator[str]:
+    if route.change.edits:
+        yield f"\nFor renewals, {route.server.kind.name} needs this route for HTTP-01 challenges:"
+        yield from describe_edits(route.change.edits)
+    if not route.obstacle:
+        yield f"\nThe agent's relay will listen on {RELAY_UPSTREAM}, and fetch challenge responses from the server."
+    yield from route.describe_omissions()
+
+
+def _format_question(plan: HostSetupPlan, server: WebServerDriver, route: CertificateRoute | None) -> str:
     name = plan.certificate.names[0]
     if plan.reloads_web_server:
         return f"Install the certificate for {name}, apply these changes and reload {server.kind.name}?"
+    if route and not route.obstacle:
+        return f"Install the certificate files for {name}, and set up the validation of its renewals as described?"
     return f"Install the certificate files for {name}, and leave {server.kind.name} unchanged?"
 
 

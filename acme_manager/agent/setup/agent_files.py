@@ -379,6 +379,14 @@ _BEFORE_DIR = "before"
 _AFTER_DIR = "after"
 
 
+class InstalledRoute(msgspec.Struct, frozen=True, kw_only=True):
+    """The names for which an entry's certificate needs the challenge route."""
+
+    identity: str
+    names: tuple[str, ...]
+    web_server: str = ""  # empty: the command has added no route, but the certificate may use another one
+
+
 class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The stored description of one run of `setup`.
 
@@ -399,6 +407,7 @@ class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
     changed_service: str = ""  # the key that a local service had before `service change`
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
     migration: str = ""  # the ID of a host migration, whose consecutive records are undone together
+    route: InstalledRoute | None = None  # a migration stores its routes itself
 
 
 class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -460,11 +469,11 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
 def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iterator[None]:
     """Save copies of the files before and after the block, for `setup --undo`. Only root can read the copies.
 
-    The first record of a migration stays even if no file changes, because its undo also removes the challenge routes.
+    The first record of a migration or a route stays even if no file changes, because its undo removes the routes.
     """
-    starts_migration = metadata.migration and not any(
-        setup.metadata.migration == metadata.migration for setup in list_undoable_setups(undo_dir)
-    )
+    earlier = [setup.metadata for setup in list_undoable_setups(undo_dir)]
+    starts_migration = metadata.migration and all(other.migration != metadata.migration for other in earlier)
+    adds_route = metadata.route and all(other.route != metadata.route for other in earlier)
     folder = _choose_record_folder(undo_dir)
     paths = (*metadata.own, *metadata.edited)
     before = _copy_existing_files(paths, folder / _BEFORE_DIR)
@@ -472,7 +481,7 @@ def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iter
         with _saving_metadata(folder, metadata):
             yield
     finally:
-        if _copy_existing_files(paths, folder / _AFTER_DIR) == before and not starts_migration:
+        if _copy_existing_files(paths, folder / _AFTER_DIR) == before and not (starts_migration or adds_route):
             shutil.rmtree(folder)
 
 

@@ -73,6 +73,7 @@ def refresh_enrollment(enrollment: HostEnrollment, readable: Sequence[Certificat
                 names=list(map(str, certificate.identifiers)),
                 key_type=encryption_to_key_type(certificate.encryption),
                 readable_certificates=readable,
+                needs_route=enrollment.needs_route and not certificate.dns_challenge,
             )
     raise Conflict(f"this host can no longer read the certificate '{name}': run a new install command")
 

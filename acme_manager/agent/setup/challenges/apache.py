@@ -93,7 +93,9 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     else:
         placement = sites.place_route(request)
         sites.restore_lines(placement, earlier, [edit.path for edit in files.edits])
-    placement.route_file_edits = _describe_route_file().plan_edits(files, is_needed=request.needs_relay)
+    placement.route_file_edits = _describe_route_file().plan_edits(
+        files, placement.edited_sites, is_needed=request.needs_relay
+    )
     if set(request.add) - set(placement.left_out):
         placement.modules = apache.list_modules_to_enable(_MODULES)
     return placement

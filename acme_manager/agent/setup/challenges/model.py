@@ -45,6 +45,7 @@ class RoutePlacement:
     """The changes to files without marked lines, and the reasons why names can't get the route."""
 
     replacements: dict[Path, list[Replacement]] = attrs.field(factory=dict)
+    edited_sites: set[str] = attrs.field(factory=set)  # the keys of the sites whose include line is the agent's
     route_file_edits: Sequence[ConfigFileEdit] = ()
     left_out: dict[str, str] = attrs.field(factory=dict)
     warnings: list[str] = attrs.field(factory=list)

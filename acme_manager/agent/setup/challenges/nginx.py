@@ -76,7 +76,9 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     placement = sites.place_route(request)
     if files.edits:
         sites.restore_lines(placement, _read_sites(ConfigFiles()), [edit.path for edit in files.edits])
-    placement.route_file_edits = _describe_route_file().plan_edits(files, is_needed=request.needs_relay)
+    placement.route_file_edits = _describe_route_file().plan_edits(
+        files, placement.edited_sites, is_needed=request.needs_relay
+    )
     return placement
 
 

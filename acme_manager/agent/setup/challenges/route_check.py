@@ -38,12 +38,14 @@ _RELAY_ADVICE = (
 )
 
 
-def find_unrouted_names(names: Collection[str], change: WebServerConfigChange | None = None) -> Mapping[str, str]:
+def find_unrouted_names(
+    names: Collection[str], change: WebServerConfigChange | None = None, timeout_seconds: float = RELOAD_TIMEOUT_SECONDS
+) -> Mapping[str, str]:
     """Wait until the challenges of these names reach the server. Return the reason for each name that still fails.
 
     `change` is the applied result of `plan_routes`. Without a change, the relay itself has port 80.
     """
-    return trio.run(_RouteCheck(change.outcomes if change else ()).wait_for_routes, names)
+    return trio.run(_RouteCheck(change.outcomes if change else ()).wait_for_routes, names, timeout_seconds)
 
 
 class _RouteCheck:
@@ -60,7 +62,7 @@ class _RouteCheck:
                 target = ProbeTarget(host=hosts[outcome.address], port=port, proxy_protocol=outcome.proxy_protocol)
                 self._targets.setdefault((outcome.name, port), target)
 
-    async def wait_for_routes(self, names: Collection[str]) -> Mapping[str, str]:
+    async def wait_for_routes(self, names: Collection[str], timeout_seconds: float) -> Mapping[str, str]:
         failures = dict.fromkeys(names, f"a challenge request on this host gets no answer. {_RELAY_ADVICE}")
 
         async def check(name: str) -> None:
@@ -68,7 +70,7 @@ class _RouteCheck:
             if not failures[name]:
                 del failures[name]
 
-        with trio.move_on_after(RELOAD_TIMEOUT_SECONDS):
+        with trio.move_on_after(timeout_seconds):
             while failures:
                 await map_concurrently(check, list(failures), max_concurrency=_MAX_CONCURRENT_REQUESTS)
                 await trio.sleep(_POLL_INTERVAL_SECONDS)  # also after a success: old workers accept for a moment

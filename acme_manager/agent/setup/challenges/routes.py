@@ -61,13 +61,19 @@ def has_route(server: WebServerDriver) -> bool:
 
 
 def plan_routes(
-    server: WebServerDriver, *, add: Collection[str] = (), remove: Collection[str] = (), keep: Collection[str] = ()
+    server: WebServerDriver,
+    *,
+    add: Collection[str] = (),
+    remove: Collection[str] = (),
+    keep: Collection[str] = (),
+    earlier_edits: Sequence[ConfigFileEdit] = (),
 ) -> WebServerConfigChange:
     """Return the change that adds the route to the sites of some names, and removes the route from others.
 
     `keep` has all other names that need a route on this host. Their sites keep the route, and without any name in `add`
     or `keep`, the route's file is deleted. Routes of release 0.5.0 are replaced. The change's `left_out` has the names
-    that need a manual route. Raises AcmeManagerError, also if a route can't be removed.
+    that need a manual route. The change builds on `earlier_edits`. Raises AcmeManagerError, also if a route can't be
+    removed.
     """
     if get_web_server_name(server) not in _SYNTAXES:
         reason = f"the install command can't add a challenge route to {server.kind.name}"
@@ -76,7 +82,7 @@ def plan_routes(
         server.require_safe_to_run(())
         if add:
             require_main_file_in_use(server)
-        files = FilesWithoutMarkedLines(server)
+        files = FilesWithoutMarkedLines(server, [replace(edit, before=edit.after) for edit in earlier_edits])
         marked_names = files.marked_names - set(remove).difference(keep)
         added = marked_names.union(add)
         request = RouteRequest(add=added, remove=remove, keep=keep, needs_relay=bool(added or keep))
@@ -84,7 +90,8 @@ def plan_routes(
         for name, reason in change.left_out.items():
             if name in marked_names:
                 raise WebServerRefused(f"{name} would lose its challenge route, because {reason}")
-        outcomes = server.predict_outcomes(change.edits, NewCertificate(names=sorted(add), paths=[os.devnull]))
+        no_certificate = NewCertificate(names=sorted(add), paths=[os.devnull])
+        outcomes = server.predict_outcomes(change.edits, no_certificate, earlier_edits)
     except (WebServerRefused, WebConfigUnreadable) as error:
         if remove:
             raise

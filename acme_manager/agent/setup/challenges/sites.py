@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
+from urllib.parse import quote
 
 import attrs
 
@@ -26,6 +27,7 @@ _ROUTE_FILE_HEADER = (
     "# The HTTP-01 challenge route of ACME Manager's agent. Each install command writes this file again.\n"
     "# The relay redirects the tokens of other ACME clients to a marked URL, which is left to the site.\n"
 )
+_EDITED_SITE_LABEL = "# The agent has added the include line for "
 
 
 @attrs.frozen(kw_only=True)
@@ -41,11 +43,21 @@ class RouteFile:
         """The file's path."""
         return self.folder / ROUTE_FILE_NAME
 
-    def plan_edits(self, files: ConfigFiles, *, is_needed: bool) -> Sequence[ConfigFileEdit]:
+    def read_edited_sites(self, files: ConfigFiles) -> set[str]:
+        """Return the keys of the sites whose include line is the agent's. The line itself looks like a user's line."""
+        return set(re.findall(rf"^{_EDITED_SITE_LABEL}(\S+)$", self._read(files), re.MULTILINE))
+
+    def plan_edits(
+        self, files: ConfigFiles, edited_sites: Collection[str], *, is_needed: bool
+    ) -> Sequence[ConfigFileEdit]:
         """Return the edit that writes or deletes the file, if any. Without the file, include lines have no effect."""
-        before = files.read_text(self.path) if files.exists(self.path) else ""
-        after = _ROUTE_FILE_HEADER + self.rules if is_needed else ""
+        before = self._read(files)
+        comments = "".join(f"{_EDITED_SITE_LABEL}{key}\n" for key in sorted(edited_sites))
+        after = _ROUTE_FILE_HEADER + comments + self.rules if is_needed else ""
         return [ConfigFileEdit(path=self.path, before=before, after=after)] if after != before else []
+
+    def _read(self, files: ConfigFiles) -> str:
+        return files.read_text(self.path) if files.exists(self.path) else ""
 
 
 class RoutedSites:
@@ -77,8 +89,9 @@ class RoutedSites:
         """Put the include line at the top of each site that answers for a name on port 80 or 443.
 
         Only port 80 is required. Port 443 is for a CDN or load balancer that redirects to HTTPS, or connects with TLS.
+        A line that the user has added is never removed.
         """
-        placement = RoutePlacement()
+        placement = RoutePlacement(edited_sites=self._route_file.read_edited_sites(self._files))
         for name in sorted(request.add):
             own_sites, default_sites = self._find_sites(name)
             obstacle = self._find_obstacle(own_sites, default_sites)
@@ -90,16 +103,21 @@ class RoutedSites:
                     placement.warnings.append(f"One site for {name} gets no challenge route: {site.obstacle}.")
                 elif not self._has_route(site):
                     self._insert_line(placement, site.block)
-        for site in self._collect_sites(request.remove) - self._collect_sites([*request.add, *request.keep]):
-            self.remove_line(placement, site.block.path, site.block.body_start, site.block.end)
+                    placement.edited_sites |= _list_site_keys(site)
+        if request.remove:
+            unneeded = self._collect_sites(request.remove) - self._collect_sites([*request.add, *request.keep])
+            for site in unneeded:
+                if placement.edited_sites & _list_site_keys(site):
+                    self.remove_line(placement, site.block.path, site.block.body_start, site.block.end)
+            placement.edited_sites &= {key for site in set(self._sites) - unneeded for key in _list_site_keys(site)}
         return placement
 
     def restore_lines(self, placement: RoutePlacement, earlier: RoutedSites, paths: Collection[Path]) -> None:
         """Give the line to the sites in these files that have a port and name which had the route `earlier`."""
-        routed = {key for site in earlier._sites if earlier._has_route(site) for key in _list_ports_and_names(site)}
+        routed = {key for site in earlier._sites if earlier._has_route(site) for key in _list_site_keys(site)}
         for site in self._sites:
             lacks_line = site.block.path in paths and not (site.obstacle or self._has_route(site))
-            if lacks_line and routed & _list_ports_and_names(site):
+            if lacks_line and routed & _list_site_keys(site):
                 self._insert_line(placement, site.block)
 
     def remove_line(self, placement: RoutePlacement, path: Path, start: int, end: int) -> None:
@@ -144,6 +162,9 @@ class RoutedSites:
         return "no site listens on port 80"
 
 
-def _list_ports_and_names(site: EditableSite) -> set[tuple[int, str]]:
+def _list_site_keys(site: EditableSite) -> set[str]:
+    """Return each name of a site with each of its ports. Some of these keys outlast an edit of the site."""
     ports = {port for _, port in (*site.http_addresses, *site.tls_addresses)}
-    return {(port, name) for port in ports for name in site.names or [""]}
+    return {
+        f"{quote(name, safe='*', errors='surrogateescape')}:{port}" for port in ports for name in site.names or [""]
+    }

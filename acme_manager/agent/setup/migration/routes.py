@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import attrs
 
+from acme_manager.agent.setup.agent_files import list_undoable_setups
 from acme_manager.agent.setup.challenges.relay_service import (
     RelaySocket,
     disable_relay,
     enable_relay,
     explain_unavailable_relay,
+    is_relay_enabled,
 )
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import (
     find_http_web_server,
     format_manual_route,
-    has_route,
-    plan_routes,
 )
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.host_route import add_route_if_working, adding_route, remove_route
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import list_port_80_certificates
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration, load_migrations
-from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.route_needs import list_needed_names
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
-from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
-from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.common.errors import Conflict
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
-from acme_manager.domain.certificates.client_validation import TrustStore
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -55,13 +54,14 @@ class MigrationRoutes:
             certificate.route_server = get_web_server_name(server)
             certificate.uses_port_80 = server is None
         self.migration.save(places)
-        enable_relay(self.host, socket)
         names = {name for certificate in certificates for name in certificate.route_names}
         change = None
         if server:
-            change = plan_routes(server, add=names)
-            _apply_change(server, change, interruption)  # even without edits: a killed run may lack its reload
-        failures = find_unrouted_names(names, change)
+            with adding_route(self.host, server, names, interruption) as change:
+                failures = find_unrouted_names(names, change)
+        else:
+            enable_relay(self.host, socket)
+            failures = find_unrouted_names(names)
         for certificate in certificates:
             unrouted = sorted(certificate.route_names.intersection(failures))
             if unrouted and server and change and unrouted[0] in change.left_out:
@@ -70,22 +70,49 @@ class MigrationRoutes:
                 certificate.fail(failures[unrouted[0]])
         return change.warnings if change else []
 
+    def add_for_reachable_names(self, interruption: Interruption) -> Sequence[str]:
+        """Route the pending names whose challenges reach the server in another way, such as a moved site's old host.
+
+        No certificate fails without this route. Returns warnings.
+        """
+        places = self.host.places
+        has_relay = is_relay_enabled(places, RelaySocket.LOOPBACK)
+        certificates = [
+            certificate
+            for certificate in self.migration.pending
+            if certificate.selection.needs_route
+            and not certificate.route_names.issuperset(certificate.selection.names)
+            and (certificate.candidate.web_servers or has_relay)
+        ]
+        server = find_http_web_server() if certificates else None
+        if server is None or explain_unavailable_relay(places, RelaySocket.LOOPBACK, self.host.tls):
+            return []
+        previous = {certificate: (certificate.route_server, certificate.route_names) for certificate in certificates}
+        for certificate in certificates:
+            certificate.route_server = get_web_server_name(server)
+            certificate.route_names |= set(certificate.selection.names)
+        self.migration.save(places)
+        names = {name for certificate in certificates for name in certificate.route_names}
+        try:
+            return add_route_if_working(self.host, server, names, interruption).warnings
+        except Conflict as error:
+            for certificate in certificates:
+                certificate.route_server, certificate.route_names = previous[certificate]
+            self.migration.save(places)
+            return [f"The challenge route was not added: {error}"]
+
     def remove_abandoned(self, interruption: Interruption) -> None:
         """Remove the routes of abandoned certificates with one reload, and the relay with the last route."""
-        active = self._list_active_certificates()
-        needed_names = {name for certificate in active for name in certificate.selection.names}
+        places = self.host.places
         abandoned = [certificate for certificate in self.migration.certificates.values() if not certificate.needs_route]
-        names = {name for certificate in abandoned for name in certificate.route_names} - needed_names
-        server_names = sorted({certificate.route_server for certificate in abandoned if certificate.route_server})
-        servers = [WEB_SERVERS[name] for name in server_names if WEB_SERVERS[name].is_installed]
-        for server in servers:
-            if names and has_route(server):
-                change = plan_routes(server, remove=names, keep=needed_names)
-                if change.edits:
-                    _apply_change(server, change, interruption)
-        has_routes = any(certificate.route_server for certificate in active) or any(map(has_route, servers))
-        if server_names and not has_routes:
-            disable_relay(self.host.places, RelaySocket.LOOPBACK)
+        server_names = {certificate.route_server for certificate in abandoned if certificate.route_server}
+        if not server_names:
+            return
+        names = {name for certificate in abandoned for name in certificate.route_names}
+        needed_names = list_needed_names(places, list_undoable_setups(places.undo_records), self._list_migrations())
+        for certificate in self._list_active_certificates():  # release 0.5.0 records no route for a reachable name
+            needed_names |= names.intersection(certificate.selection.names)
+        remove_route(places, server_names, interruption, remove=names - needed_names, keep=needed_names)
 
     def release_port_80(self) -> str:
         """Close port 80 if another client needs it, or no migration does. Return why renewals will fail, if so."""
@@ -104,9 +131,11 @@ class MigrationRoutes:
         competing = list_port_80_certificates(self.host.places)
         return _describe_port_80_conflict([other for other in competing if other.file not in replaced_files])
 
+    def _list_migrations(self) -> Iterable[Migration]:
+        return (load_migrations(self.host.places) | {self.migration.id: self.migration}).values()
+
     def _list_active_certificates(self) -> Sequence[MigratedCertificate]:
-        migrations = load_migrations(self.host.places) | {self.migration.id: self.migration}
-        certificates = (item for migration in migrations.values() for item in migration.certificates.values())
+        certificates = (item for migration in self._list_migrations() for item in migration.certificates.values())
         return [certificate for certificate in certificates if certificate.needs_route]
 
     def _ask_for_forwarding(
@@ -130,14 +159,3 @@ def _describe_port_80_conflict(competing: Sequence[ClientCertificate]) -> str:
         f"The certificate can't be renewed yet, because port 80 stays free for {', '.join(map(str, competing))}. "
         "Migrate or stop those renewals."
     )
-
-
-def _apply_change(server: WebServerDriver, change: WebServerConfigChange, interruption: Interruption) -> None:
-    if change.edits or change.outcomes:  # otherwise, the configuration can't be edited
-        WebServerTransaction(
-            server=server,
-            change=change,
-            trust=TrustStore(read_trusted_roots(None)),
-            interruption=interruption,
-            stays_stopped=not server.is_running,
-        ).run()

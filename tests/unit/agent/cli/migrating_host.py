@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli import migration_run, setup_host, setup_migration
 from acme_manager.agent.run import AgentRunResult
-from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import plan, reload_hooks
+from acme_manager.agent.setup import certificate_route, host_route, plan, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enroller import HostEnroller
@@ -47,6 +47,7 @@ class FakeServer:
         self.selected: dict[str, SelectedCertificate] = {}
         self.order_states: dict[str, OrderState] = {}
         self.reachable_names: set[str] = set()
+        self.renewal_failures: dict[str, list[RenewalFailure]] | None = {}  # None: an older server
         self.ordered: list[str] = []
         self.results: dict[str, str] = {}
         self.details: dict[str, str] = {}
@@ -83,6 +84,7 @@ class FakeServer:
             uid=f"uid-{name}",
             key_type="ec256",
             entry={"issuer": "le", "domain": name},
+            needs_route=self.renewal_failures is not None,
         )
 
 
@@ -193,7 +195,7 @@ class MigratingHost:
         monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
         for module in (plan, reload_hooks):
             monkeypatch.setattr(module, "SYSTEMD_RUNTIME_DIR", self.root / "none")
-        for module in (setup_migration, proposal, routes):
+        for module in (setup_migration, proposal, routes, certificate_route):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
         monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
         monkeypatch.setattr(inventory, "_has_trusted_root", lambda *_: True)
@@ -215,6 +217,11 @@ class MigratingHost:
                 self._record(f"POST {path}")
             return self.server.answer(path, params)
 
+        async def list_renewal_failures(_client, entry):
+            if self.server.renewal_failures is None:
+                raise ServerRejectedRequest("no such route", 404)
+            return self.server.renewal_failures.get(entry["domain"], [])
+
         def get_marker(socket):
             return self.root / f"etc/{socket.name}.socket"
 
@@ -223,10 +230,19 @@ class MigratingHost:
         monkeypatch.setattr(client, "_MIN_POLL_INTERVAL_SECONDS", 0)
         monkeypatch.setattr(client, "DECISION_TIMEOUT_SECONDS", 0)
         monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [])
-        monkeypatch.setattr(routes, "explain_unavailable_relay", lambda *_: self.relay_obstacle)
-        monkeypatch.setattr(routes, "enable_relay", lambda _, socket, *_server: get_marker(socket).touch())
-        monkeypatch.setattr(routes, "disable_relay", lambda _, socket: get_marker(socket).unlink(missing_ok=True))
-        monkeypatch.setattr(routes, "find_unrouted_names", lambda *_: self.unrouted)
+        monkeypatch.setattr(ServerClient, "list_renewal_failures", list_renewal_failures)
+        fakes = {
+            "explain_unavailable_relay": lambda *_: self.relay_obstacle,
+            "is_relay_enabled": lambda _, socket: get_marker(socket).exists(),
+            "enable_relay": lambda _, socket: get_marker(socket).touch(),
+            "disable_relay": lambda _, socket: get_marker(socket).unlink(missing_ok=True),
+            "find_unrouted_names": lambda names, *_: {
+                name: self.unrouted[name] for name in self.unrouted.keys() & names
+            },
+        }
+        for module in (routes, host_route, certificate_route):
+            for name in fakes.keys() & vars(module):
+                monkeypatch.setattr(module, name, fakes[name])
 
 
 def _write_certificate(file: Path, names: tuple[str, ...], **dates) -> None:
