@@ -41,6 +41,7 @@ from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
@@ -68,6 +69,7 @@ class MigrationOrders:
     store: MigrationStore
     rights: MigrationRights
     planner: MigrationPlanner
+    changes: MigrationChangeFinder
     jobs: JobRunner
     certificates: CertificateService
     authorization: CertificateAuthorizer
@@ -161,7 +163,7 @@ class MigrationOrders:
         missing_challenge = self.planner.explain_missing_dns_challenge(planned)
         if missing_challenge:
             raise InvalidRequest(missing_challenge)
-        profile = await self.planner.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
+        profile = await self.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
         params = attrs.evolve(migration.build_request(selection), profile=profile)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):

@@ -42,11 +42,8 @@ def build_migration_services(
     """Build the services. They have no workers, because the host drives a migration."""
     authorization = core.certificates.authorization
     store = MigrationStore(deps, access.invitations)
-    planner = MigrationPlanner(
-        deps=deps,
-        authorization=authorization,
-        changes=MigrationChangeFinder(deps=deps, tlsa=tlsa),
-    )
+    changes = MigrationChangeFinder(deps=deps, tlsa=tlsa)
+    planner = MigrationPlanner(deps=deps, authorization=authorization, changes=changes)
     rights = MigrationRights(
         state=deps.state, identities=access.identities, commands=access.install_commands, authorization=authorization
     )
@@ -54,6 +51,7 @@ def build_migration_services(
         store=store,
         rights=rights,
         planner=planner,
+        changes=changes,
         jobs=deps.jobs,
         certificates=core.certificates.actions,
         authorization=authorization,
