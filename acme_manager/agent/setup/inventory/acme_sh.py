@@ -109,9 +109,6 @@ def _build_certificate(
         reuses_key=settings.get("Le_ForceNewDomainKey") != "1",
         profile=settings.get("Le_Certificate_Profile", ""),
         requires_profile=bool(settings.get("Le_Certificate_Profile")),
-        has_own_listener=_NO_VALUE in modes,
-        uses_dns_01=all(mode.startswith("dns") for mode in modes),
-        webroots=list(map(str, select_absolute_paths(modes))),
     )
 
 

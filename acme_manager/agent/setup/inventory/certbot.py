@@ -116,17 +116,7 @@ def _read_certificate(
         reuses_key=settings.get("reuse_key", "false").lower() not in _FALSE_VALUES,
         profile=next((settings[name] for name in _PROFILE_SETTINGS if settings.get(name)), ""),
         requires_profile=bool(settings.get("required_profile")),
-        has_own_listener=settings.get("authenticator") == "standalone",
-        uses_dns_01=any("dns" in settings.get(name, "") for name in ("authenticator", "pref_challs")),
-        webroots=_list_webroots(settings) if settings.get("authenticator") == "webroot" else (),
     )
-
-
-def _list_webroots(settings: Mapping[str, str]) -> Sequence[str]:
-    """Return the folders in `webroot_path`, and in [[webroot_map]], whose keys are domain names."""
-    folders = [folder.strip(" \"'") for folder in settings.get("webroot_path", "").split(",")]
-    folders += [folder for name, folder in settings.items() if "." in name]
-    return list(dict.fromkeys(map(str, select_absolute_paths(folders))))
 
 
 def _has_foreign_paths(settings: Mapping[str, str], live_folder: Path) -> bool:

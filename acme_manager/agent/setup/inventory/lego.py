@@ -57,9 +57,6 @@ def read_certificates(
                 reuses_key=any(job.has_flag("--reuse-key", "LEGO_REUSE_KEY") for job in own_jobs),
                 profile=profile,
                 requires_profile=bool(profile),
-                has_own_listener=any(map(_has_own_listener, own_jobs)),
-                uses_dns_01=bool(own_jobs) and all(job.list_values("--dns") for job in own_jobs),
-                webroots=[folder for job in own_jobs for folder in job.list_values("--http.webroot")],
             )
 
 
@@ -81,11 +78,7 @@ def _may_renew(job: ScheduledJob, name: str) -> bool:
     return not domains or name.lower() in domains or any("$" in domain for domain in domains)
 
 
-def _has_own_listener(job: ScheduledJob) -> bool:
-    return bool(job.list_values("--http")) and not job.list_values(*_OTHER_HTTP_PROVIDERS)
-
-
 def _listens_on_port_80(job: ScheduledJob) -> bool:
-    if not _has_own_listener(job):
+    if not job.list_values("--http") or job.list_values(*_OTHER_HTTP_PROVIDERS):
         return False
     return any(address.endswith(":80") for address in job.list_values("--http.port", "--http.address") or [":80"])

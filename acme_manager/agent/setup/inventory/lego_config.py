@@ -33,9 +33,15 @@ class _Challenge(msgspec.Struct, frozen=True):
     http: _HttpChallenge | None = None
 
 
+class _Renewal(msgspec.Struct, frozen=True, rename="camel"):
+    reuse_key: bool = False
+
+
 class _Certificate(msgspec.Struct, frozen=True):
     challenge: str = ""
     domains: Sequence[str] = ()
+    profile: str = ""
+    renew: _Renewal | None = None
 
 
 class _Hook(msgspec.Struct, frozen=True):
@@ -76,6 +82,10 @@ def _list_options(file: Path, working_folder: Path) -> Iterator[Sequence[str]]:
     challenges = {_BUILT_IN_HTTP_CHALLENGE: _Challenge(_HttpChallenge()), **config.challenges}
     for name, certificate in config.certificates.items():
         options = [*shared, f"--cert.name={name}", *(f"--domains={domain}" for domain in certificate.domains)]
+        if certificate.profile:
+            options.append(f"--profile={certificate.profile}")
+        if certificate.renew and certificate.renew.reuse_key:
+            options.append("--reuse-key")
         challenge_name = certificate.challenge or next(iter(config.challenges), "")
         http = challenges.get(challenge_name, _Challenge()).http
         if http and not (http.webroot or http.memcached_hosts or http.s3_bucket):

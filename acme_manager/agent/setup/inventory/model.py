@@ -40,9 +40,6 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     jobs: Sequence[str] = ()  # such as "the cron job in /etc/cron.d/lego"
     is_renewed: bool = True
     needs_port_80: bool = False  # the client listens there during a renewal
-    has_own_listener: bool = False  # on any port, to which a web server may forward the challenges
-    uses_dns_01: bool = False  # for all names
-    webroots: Sequence[str] = ()  # the folders below which the client writes its HTTP-01 responses
     acme_host: str = ""  # of the CA's ACME server
     reuses_key: bool = False
     profile: str = ""
@@ -95,8 +92,3 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     def targets(self) -> Sequence[str]:
         """The catalogue's targets for the other users."""
         return sorted({user.target for user in self.users if user.target})
-
-    @property
-    def hooks(self) -> Sequence[str]:
-        """The hooks that no longer run for this certificate once its client stops renewing."""
-        return list(dict.fromkeys(hook for renewal in self.renewals for hook in renewal.hooks))

@@ -244,7 +244,7 @@ def test_hook_is_named_without_its_arguments_and_is_no_user(host: Host, files: d
     host.add_site("a.test", host.add_lineage("a.test"))
     host.write(files)
     (candidate,) = host.list_candidates()
-    (hook,) = candidate.hooks
+    (hook,) = candidate.renewals[0].hooks
     assert (candidate.reason, candidate.targets) == (None, [])
     assert "push" in hook
     assert "secret" not in hook
@@ -315,7 +315,9 @@ LEGO_CONFIG = """
 storage: tls
 hooks: {deploy: {command: push secret}}
 challenges: {own: {http: {address: ":8888"}}, files: {http: {webroot: /srv}}}
-certificates: {a.test: {challenge: CHALLENGE, domains: [a.test]}, b.test: {challenge: http-01}}
+certificates:
+  a.test: {challenge: CHALLENGE, domains: [a.test], profile: shortlived, renew: {reuseKey: true}}
+  b.test: {challenge: http-01}
 """
 
 
@@ -344,7 +346,8 @@ def test_options_and_configuration_file_of_lego_5_are_read(
     (certificate,) = survey.HostSurvey(host.places).client_certificates
     (hook,) = certificate.hooks
     assert (hook.split()[0], "secret" in hook, certificate.needs_port_80) == ("push", False, needs_port_80)
-    assert (".lego.yml" in certificate.jobs[0]) == bool(challenge)
+    from_file = {".lego.yml" in certificate.jobs[0], certificate.reuses_key, certificate.profile == "shortlived"}
+    assert from_file == {bool(challenge)}
 
 
 def test_hook_of_another_certificate_is_a_user(host: Host) -> None:
@@ -431,7 +434,6 @@ def test_undo_resumes_only_the_renewals_that_were_on(host: Host) -> None:
     host.add_lineage("a.test", settings=settings)
     host.add_lineage("off.test", settings="autorenew = no\n")
     certificates = survey.HostSurvey(host.places).client_certificates
-    assert certificates[0].webroots == ["/srv/a", "/srv/www"]
     files = renewals.list_renewal_files(certificates)
     host.stop()
     assert (host.root / RENEWAL).read_text().endswith(f"[renewalparams]\n{STOPPED}\n{settings}")
@@ -458,7 +460,10 @@ def test_copy_of_acme_sh_is_found_with_its_hook_and_job(host: Host) -> None:
     host.add_site("a.test", "ROOT/etc/ssl/a.pem")
     (candidate,) = host.list_candidates()
     assert candidate.renewals[0].needs_port_80
-    assert [hook.partition(" in ")[0] for hook in candidate.hooks] == ["systemctl reload nginx (Le_ReloadCmd"]
+    (hook,) = candidate.renewals[0].hooks
+    assert hook.startswith("systemctl reload nginx (Le_ReloadCmd in ")
+        "systemctl reload nginx (Le_ReloadCmd"
+    ]
     host.write({"etc/nginx/sites": ""})
     output = host.stop()
     assert "run: acme.sh --home /root/.acme.sh --remove -d a.test --ecc" in output
