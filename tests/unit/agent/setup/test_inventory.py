@@ -462,8 +462,6 @@ def test_copy_of_acme_sh_is_found_with_its_hook_and_job(host: Host) -> None:
     assert candidate.renewals[0].needs_port_80
     (hook,) = candidate.renewals[0].hooks
     assert hook.startswith("systemctl reload nginx (Le_ReloadCmd in ")
-        "systemctl reload nginx (Le_ReloadCmd"
-    ]
     host.write({"etc/nginx/sites": ""})
     output = host.stop()
     assert "run: acme.sh --home /root/.acme.sh --remove -d a.test --ecc" in output
