@@ -224,8 +224,11 @@ async def test_challenge_that_misses_the_new_route_points_to_dns(autojump_clock)
         error = DomainValidationFailed("status 404")
         error.runbook_key = "no challenge route"
         api.harness.ca.answer_challenges = AsyncMock(side_effect=error)
-        host = await start_confirmed(api, UNFORWARDED)
-        assert "lead to this host" in (await host.order(UNFORWARDED))[UNFORWARDED]["error"]
+        host = await MigratingHost.create(api.client, names=[f"{UNFORWARDED},{SHOP}"])
+        await host.submit(propose(UNFORWARDED, SHOP))
+        advice = (await host.order(UNFORWARDED))[UNFORWARDED]["error"]
+        assert "lead to this host" in advice
+        assert "--drop NAME" in advice
 
 
 @pytest.mark.exhaustive
