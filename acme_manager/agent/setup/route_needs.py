@@ -36,13 +36,14 @@ def list_needed_names(
     return {
         *(name for route in routes for name in route.names),
         *(name for certificate in migrated for name in certificate.selection.names),
-        *_read_installed_names(places, identities),
+        *read_installed_names(places, identities),
     }
 
 
-def _read_installed_names(places: AgentInstallation, identities: Collection[str]) -> set[str]:
+def read_installed_names(places: AgentInstallation, identities: Collection[str]) -> set[str]:
+    """Return the current names of these entries' certificates, as far as the agent's files can be read."""
     names = set[str]()
-    with suppress(AcmeManagerError, OSError):  # the recorded names remain
+    with suppress(AcmeManagerError, OSError):
         common = places.load_config(pull_only=True).common
         entries = trio.run(lambda: open_state_file(common, read_only=True)).entries
         for identity in entries.keys() & identities:

@@ -1,4 +1,4 @@
-"""Gives one migrated certificate back to its old ACME client after `service remove`, and reverts that for an undo."""
+"""Takes a removed certificate out of its migration after `service remove`, and reverts that for an undo."""
 
 from __future__ import annotations
 
@@ -11,32 +11,34 @@ from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resu
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.state import MigratedCertificate, load_migrations
 from acme_manager.agent.setup.old_clients import stop_renewals
+from acme_manager.agent.setup.route_needs import read_installed_names
 from acme_manager.agent.setup.transaction.interruption import Interruption
 
 
 def return_to_old_client(places: AgentInstallation, identity: str, interruption: Interruption) -> Sequence[str]:
-    """Let the old client of a removed entry validate and renew again, if a service is back on that client's files.
+    """Release the route of a removed entry, and let its old client renew again if a service is back on the old files.
 
-    Otherwise the route stays, because a successor of the certificate may need the route. Returns the lines to print.
-    Raises AcmeManagerError and OSError.
+    Returns the lines to print. Raises AcmeManagerError and OSError.
     """
     lines = list[str]()
     for migration in load_migrations(places).values():
         for certificate in migration.certificates.values():
             if certificate.identity != identity or not certificate.needs_route:
                 continue
-            if not _is_old_certificate_in_use(places, certificate):
+            is_old_certificate_in_use = _is_old_certificate_in_use(places, certificate)
+            if not is_old_certificate_in_use and _may_validate_successor(places, certificate):
                 continue
             certificate.is_returned = True
             migration.save(places)
-            lines += resume_renewals(list_renewal_files(certificate.candidate.renewals))
+            if is_old_certificate_in_use:
+                lines += resume_renewals(list_renewal_files(certificate.candidate.renewals))
             routes = MigrationRoutes(migration.create_enroller(places), migration)
             routes.remove_abandoned(interruption)
             renewal_obstacle = routes.release_port_80()
             if certificate.route_server or certificate.uses_port_80:
                 lines.append(
-                    f"The challenges of {certificate.name} reach {certificate.candidate.renewals[0].client} again, "
-                    f"so the server can't renew {identity}. Delete that certificate on the server."
+                    f"This host no longer keeps a challenge route for {identity}. Unless another host uses that "
+                    "certificate, delete the certificate on the server."
                 )
             if renewal_obstacle:
                 lines.append(f"Warning for each other migrated certificate: {renewal_obstacle}")
@@ -65,6 +67,14 @@ def reclaim_from_old_clients(
                 lines.append(f"Warning for {certificate.name}: {renewal_obstacle}")
             migration.save(places)
     return lines
+
+
+def _may_validate_successor(places: AgentInstallation, certificate: MigratedCertificate) -> bool:
+    """Return True if another certificate may need this certificate's route, although no command has recorded that."""
+    if not certificate.route_server:  # the relay on port 80 answers for every name
+        return True
+    identities = places.load_config(pull_only=True).certificates_by_identity.keys()
+    return not read_installed_names(places, identities).isdisjoint(certificate.selection.names)
 
 
 def _is_old_certificate_in_use(places: AgentInstallation, certificate: MigratedCertificate) -> bool:

@@ -31,7 +31,7 @@ class MigratedCertificate(msgspec.Struct, kw_only=True, eq=False):
     identity: str = ""  # of the agent's entry
     adds_entry: bool = False
     is_in_use: bool = False  # a site or service may read the agent's files, so the entry has to stay
-    is_returned: bool = False  # `service remove` has given the certificate back to its old client
+    is_returned: bool = False  # `service remove` has released the route, and resumed any old client in use
     outcome: SwitchOutcome | None = None  # None: in progress
     detail: str = ""
 

@@ -414,7 +414,7 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
     text = host.sites.read_text()
     assert ("le/a.test" in text, "le/b.test" in text, host.list_stopped_renewals()) == (True, False, set())
-    assert "$host = b.test" not in text, "the route would take certbot's challenges"
+    assert host.list_routed_sites() == {"a.test", "new.test"}
     monkeypatch.setattr(HostAccess, "can_read", AsyncMock(side_effect=[False, True]))
     assert (host.setup("--undo", "--yes"), host.sites.read_text()) == (1, text)
     assert "Run a new install command" in host.output

@@ -162,3 +162,13 @@ def test_migration_routes_a_name_that_reaches_the_server_through_another_host(ho
     host.expect_migrated("a.test", "b.test")
     host.undo()
     assert host.read_files() == original
+
+
+@pytest.mark.exhaustive
+def test_removal_of_migrated_sites_removes_their_routes(host):
+    original = host.sites.read_text()
+    assert host.migrate() == 0, host.output
+    host.remove("le/b.test")
+    assert (host.list_routed_sites(), host.list_sockets()) == ({"a.test"}, ["LOOPBACK"])
+    host.remove("le/a.test")
+    assert (host.sites.read_text(), host.list_sockets()) == (original, [])
