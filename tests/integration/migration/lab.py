@@ -15,7 +15,7 @@ import trio
 from acme_manager.admin_cli.connection import compute_public_key_pin
 from tests.integration.agent.web_host import TLS
 from tests.integration.machines import Machine, boot_machine
-from tests.support.namespace_hosts import open_hosts
+from tests.support.namespace_hosts import Network, open_hosts
 from tests.support.network_location import Place
 from tests.support.node import API_KEY, Node, node
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
@@ -44,6 +44,7 @@ no-random-sleep-on-renew = true
 class Lab:
     """The running lab. The CA, DNS and the sites' visitors are at the place `internet`."""
 
+    network: Network
     internet: Place
     dns: DnsServer
     ca: Pebble
@@ -118,6 +119,7 @@ async def open_lab(folder: Path, machine_names: Sequence[str]) -> AsyncIterator[
             starting = node(folder, bao=bao, issuers={ISSUER: issuer}, environ=environ, sections=TLS, port=API_PORT)
             server = await stack.enter_async_context(starting)
         yield Lab(
+            network=network,
             internet=internet,
             dns=dns,
             ca=ca,

@@ -26,11 +26,16 @@ class Endpoint(NamedTuple):
 
 
 class Observer:
-    """Connects from one place, and trusts one root."""
+    """Connects from one place, and trusts one root. With `version`, the observer offers only that TLS version."""
 
-    def __init__(self, place: Place, root_pem: str, endpoints: Sequence[Endpoint]) -> None:
+    def __init__(
+        self, place: Place, root_pem: str, endpoints: Sequence[Endpoint], version: ssl.TLSVersion | None = None
+    ) -> None:
         self._place = place
         self._context = ssl.create_default_context(cadata=root_pem)
+        if version:
+            self._context.minimum_version = version
+            self._context.maximum_version = version
         self._endpoints = endpoints
 
     def read_serials(self) -> Mapping[Endpoint, int]:

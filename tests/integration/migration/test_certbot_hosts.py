@@ -1,11 +1,13 @@
-"""Migrates three hosts from the real certbot with one command each, renews, and gives the sites back to certbot."""
+"""Migrates hosts from the real certbot, lego and dehydrated, which keep renewing, and gives the sites back."""
 
 from __future__ import annotations
 
 import json
 import re
 import socket
-from collections.abc import Collection
+import ssl
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,16 +18,25 @@ from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine
 from tests.integration.migration.certbot_hosts import (
     APACHE_NAME,
     DEAD_NAME,
+    DEHYDRATED_NAME,
+    HAPROXY_FOLDER,
+    HAPROXY_KEY_TYPES,
     HOOK,
     HOOK_LOG,
+    LEGO_JOB,
+    LEGO_NAME,
     MACHINES,
     MAIL_NAME,
     NGINX_PLUGIN_SITES,
+    REDIRECTING_NAME,
     RSA_NAME,
+    SHOP_NAME,
     WEBROOT_NAME,
-    set_up_with_certbot,
+    format_lego_command,
+    replace_apache_with_haproxy,
+    set_up_hosts,
 )
-from tests.integration.migration.lab import API_PORT, ISSUER, OWNER, Lab, open_lab, run_on
+from tests.integration.migration.lab import API_PORT, ISSUER, OWNER, ZONE, Lab, open_lab, run_on
 from tests.integration.migration.observer import SMTP_PORT, Endpoint, Observer
 from tests.integration.site import eventually
 from tests.support import closing_check
@@ -36,15 +47,31 @@ pytestmark = pytest.mark.starts_first
 
 APACHE_PLUGIN = trio.Path("/usr/lib/python3/dist-packages/certbot_apache")
 EXIT_MANUAL_STEP = 3
-NAME_SETS = [{*names} - {DEAD_NAME} for names in (*NGINX_PLUGIN_SITES, [APACHE_NAME], [MAIL_NAME])]
+NGINX_LINEAGES = {WEBROOT_NAME, *(names[0] for names in NGINX_PLUGIN_SITES)}
+NAME_SETS = [
+    *({*names} - {DEAD_NAME} for names in NGINX_PLUGIN_SITES),
+    *({name} for name in (WEBROOT_NAME, LEGO_NAME, APACHE_NAME, DEHYDRATED_NAME, MAIL_NAME)),
+]
+STOP_COMMAND = "acme-manager-client setup --stop-old-client --yes"
+RESTORED_SITE = f"/etc/nginx/sites-available/{REDIRECTING_NAME}"
 MIGRATED_NAMES = set().union(*NAME_SETS)
 REMOVE_MAIL_LINES = "postconf -X smtpd_tls_chain_files; rm /etc/dovecot/local.conf; postfix reload; doveadm reload"
 CONFIGURATION_TESTS = {"nginx": "nginx -t", "apache": "apachectl -t"}
 HASH_CONFIGURATION = "find /etc/nginx /etc/apache2 -type f ! -path '*/acme-manager/*' | sort | xargs sha256sum"
 
 
-async def test_one_command_for_each_host_replaces_certbot_and_an_undo_restores_certbot(tmp_path: Path) -> None:
-    for program in ("systemd-nspawn", "certbot", "nginx", "apache2", "postconf", "dovecot"):
+async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stopped(tmp_path: Path) -> None:
+    for program in (
+        "systemd-nspawn",
+        "certbot",
+        "lego",
+        "dehydrated",
+        "nginx",
+        "apache2",
+        "haproxy",
+        "postconf",
+        "dovecot",
+    ):
         find_program(program)
     if not await APACHE_PLUGIN.is_dir():
         pytest.skip("certbot's Apache plugin is not installed: apt install python3-certbot-apache")
@@ -54,66 +81,64 @@ async def test_one_command_for_each_host_replaces_certbot_and_an_undo_restores_c
         nginx, apache, mail = lab.machines.values()
         with lab.internet.socket(socket.AF_INET, socket.SOCK_STREAM) as connection, pytest.raises(PermissionError):
             connection.connect((lab.server.program.place.address, API_PORT))
-        await set_up_with_certbot(lab)
+        await set_up_hosts(lab)
         configurations = [machine.run(HASH_CONFIGURATION) for machine in (nginx, apache)]
+        old_site = nginx.file(RESTORED_SITE).read_text()
         observer = Observer(lab.internet, lab.root_pem, list_endpoints(lab))
-        certbot_serials = observer.read_serials()
+        first_serials = observer.read_serials()
 
         with observer.expect_no_failed_handshake():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(migrate_nginx, lab, nginx)
-                nursery.start_soon(migrate, lab, apache)
+                # Pebble is a private CA, and the host can't tell that an unknown client uses the issuer's CA.
+                nursery.start_soon(migrate, lab, apache, "--select", DEHYDRATED_NAME)
                 nursery.start_soon(migrate_mail, lab, mail)
             expect_same_names_and_key_types(lab)
             assert list_names_with_current_certificate(lab, observer) == MIGRATED_NAMES
-            assert list_certbot_renewals(nginx, apache, mail) == {WEBROOT_NAME}
-            await renew_with_fresh_authorizations(lab, observer)
+            assert list_certbot_renewals(nginx, apache, mail) == {*NGINX_LINEAGES, APACHE_NAME}
 
-            await run_on(nginx, f"rm {HOOK_LOG}; certbot renew --force-renewal --cert-name {WEBROOT_NAME}")
-            assert WEBROOT_NAME in nginx.file(HOOK_LOG).read_text()
+            await renew_with_old_clients(lab)
+            assert list_names_with_current_certificate(lab, observer) == MIGRATED_NAMES
+            await renew_with_server(lab, observer, MIGRATED_NAMES)
 
+            await add_name(lab, nginx)
+            await restore_site_and_stop_certbot(lab, observer, nginx, old_site)
             await follow_warning_about_tls_options(lab, apache)
             await closing_check.run_now()
             for machine in (nginx, apache):
                 await purge_certbot_temporarily(machine)
-            await lab.publish(nginx, DEAD_NAME)  # certbot's certificate still has that name
             async with trio.open_nursery() as nursery:
                 for machine in (nginx, apache, mail):
                     nursery.start_soon(undo, machine)
             assert configurations == [machine.run(HASH_CONFIGURATION) for machine in (nginx, apache)]
-            assert len(list_certbot_renewals(nginx, apache, mail)) == len(NAME_SETS) + 1
-            changed = observer.read_serials().items() - certbot_serials.items()
-            assert {endpoint.name for endpoint, _ in changed} == {WEBROOT_NAME}
+            assert list_certbot_renewals(nginx, apache, mail) == {*NGINX_LINEAGES, APACHE_NAME, MAIL_NAME}
+            changed = observer.read_serials().items() - first_serials.items()
+            renewed_names = {REDIRECTING_NAME, ZONE, WEBROOT_NAME, LEGO_NAME, APACHE_NAME, DEHYDRATED_NAME}
+            assert {endpoint.name for endpoint, _ in changed} == renewed_names
 
-        restored_serials = observer.read_serials()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run_on, nginx, "certbot renew --force-renewal")
-            nursery.start_soon(run_on, apache, "certbot renew --force-renewal")
-            nursery.start_soon(run_on, mail, "certbot renew --force-renewal; postfix reload; doveadm reload")
-
-        async def are_all_renewed() -> bool:
-            return observer.read_serials().items().isdisjoint(restored_serials.items())
-
-        await eventually(are_all_renewed)
+            nursery.start_soon(renew_with_certbot, lab, mail, MAIL_NAME)  # needs the port that the relay had
+            nursery.start_soon(migrate_haproxy, lab, apache)
 
 
 def list_endpoints(lab: Lab) -> list[Endpoint]:
-    nginx_names = {WEBROOT_NAME, *MIGRATED_NAMES} - {APACHE_NAME, MAIL_NAME}
+    apache_names = (APACHE_NAME, DEHYDRATED_NAME)
+    nginx_names = MIGRATED_NAMES - {*apache_names, MAIL_NAME}
     return [
         *(Endpoint(name, lab.addresses["nginx"]) for name in sorted(nginx_names)),
-        Endpoint(APACHE_NAME, lab.addresses["apache"]),
+        *(Endpoint(name, lab.addresses["apache"]) for name in apache_names),
         *(Endpoint(MAIL_NAME, lab.addresses["mail"], port) for port in (SMTP_PORT, 993)),
     ]
 
 
-async def migrate(lab: Lab, machine: Machine, *, exit_code: int = 0) -> tuple[str, str]:
-    """Run one install command, and confirm its proposal. Return what the host and the administrator's CLI print."""
+async def migrate(lab: Lab, machine: Machine, *options: str, exit_code: int = 0) -> tuple[str, str]:
+    """Run one install command, and confirm its proposal with `options`. Return what the host and the CLI print."""
     added = await lab.run_admin_cli("host", "add", "--owner", OWNER, "--issuer", ISSUER, "--json")
     migration = json.loads(added.stdout)
     confirmations = []
 
     async def confirm() -> None:
-        arguments = ("host", "confirm", migration["id"], "--drop-missing", "--yes", "--no-wait")
+        arguments = ("host", "confirm", migration["id"], "--drop-missing", "--yes", "--no-wait", *options)
         confirmations.append((await lab.run_admin_cli(*arguments)).stderr)
 
     async with trio.open_nursery() as nursery:
@@ -125,9 +150,8 @@ async def migrate(lab: Lab, machine: Machine, *, exit_code: int = 0) -> tuple[st
 async def migrate_nginx(lab: Lab, machine: Machine) -> None:
     output, confirmation = await migrate(lab, machine)
     assert "init --heartbeat" in output
-    assert all(text in confirmation for text in (HOOK, f"Missing from DNS: {DEAD_NAME}", "/usr/local/etc")), (
-        confirmation
-    )
+    assert f"sudo {STOP_COMMAND.removesuffix(' --yes')}" in output
+    assert f"Missing from DNS: {DEAD_NAME}" in confirmation
 
 
 async def migrate_mail(lab: Lab, machine: Machine) -> None:
@@ -137,6 +161,49 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     version = machine.run("dovecot --version")[:3]
     machine.file("/etc/dovecot/local.conf").write_text(read_printed_lines(output, f"Dovecot {version}"))
     await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
+
+
+async def migrate_haproxy(lab: Lab, machine: Machine) -> None:
+    """Check that clients get the server's certificates, also after certbot's hook has rewritten HAProxy's folder."""
+    await replace_apache_with_haproxy(lab, machine)
+    await migrate(lab, machine)
+    endpoints = [Endpoint(name, machine.address) for name in HAPROXY_KEY_TYPES]
+    hash_folder = f"sha256sum {HAPROXY_FOLDER}/*"
+    old_hashes = set(machine.run(hash_folder).splitlines())
+    await renew_with_certbot(lab, machine, *HAPROXY_KEY_TYPES)
+    assert old_hashes.isdisjoint(machine.run(hash_folder).splitlines())
+    machine.run("systemctl restart haproxy")  # unlike the hook's reload, a restart leaves no old process that answers
+    for version in (None, ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
+        observer = Observer(lab.internet, lab.root_pem, endpoints, version)
+        assert list_names_with_current_certificate(lab, observer) == HAPROXY_KEY_TYPES.keys(), version
+    await renew_with_server(lab, observer, set(HAPROXY_KEY_TYPES))
+
+
+async def add_name(lab: Lab, machine: Machine) -> None:
+    """Add the name that the migration has dropped, without a command on the host."""
+    await lab.publish(machine, DEAD_NAME)
+    await lab.run_admin_cli("certificate", "update", find_certificate_ids(lab)[SHOP_NAME], "--add-domain", DEAD_NAME)
+    observer = Observer(lab.internet, lab.root_pem, [Endpoint(DEAD_NAME, machine.address)])
+    await wait_for_current_certificates(lab, observer, {DEAD_NAME})
+
+
+async def restore_site_and_stop_certbot(lab: Lab, observer: Observer, machine: Machine, old_site: str) -> None:
+    """Check that a site's old file has a valid certificate, whose renewal stops only once the site is switched back."""
+    site = machine.file(RESTORED_SITE)
+    migrated_site = site.read_text()
+    site.write_text(old_site)
+    machine.run("systemctl reload nginx")
+    await wait_for_current_certificates(lab, observer, MIGRATED_NAMES - {REDIRECTING_NAME, ZONE})
+    output = await run_on(machine, STOP_COMMAND, exit_code=EXIT_MANUAL_STEP)
+    assert list_certbot_renewals(machine) == {REDIRECTING_NAME}, output
+    assert all(text in output for text in (RESTORED_SITE.replace("available", "enabled"), HOOK, LEGO_JOB)), output
+
+    site.write_text(migrated_site)
+    machine.run("systemctl reload nginx")
+    await wait_for_current_certificates(lab, observer, MIGRATED_NAMES)
+    machine.file(LEGO_JOB).unlink()
+    await run_on(machine, STOP_COMMAND)
+    assert not list_certbot_renewals(machine)
 
 
 async def follow_warning_about_tls_options(lab: Lab, machine: Machine) -> None:
@@ -159,12 +226,10 @@ systemctl kill --kill-who=main --signal=USR1 acme-manager-client
 async def purge_certbot_temporarily(machine: Machine) -> None:
     """Check that the web server loads after the purge script of Debian's package, and put certbot's folder back.
 
-    The site that stays with certbot is disabled meanwhile. A restart would fail the observer's handshakes.
+    A restart would fail the observer's handshakes.
     """
-    remaining_site = f"/etc/nginx/sites-enabled/{WEBROOT_NAME}"
     script = f"""
-tar -C / -cf /root/certbot.tar --ignore-failed-read etc/letsencrypt var/log/letsencrypt .{remaining_site}
-rm -f {remaining_site}
+tar -C / -cf /root/certbot.tar --ignore-failed-read etc/letsencrypt var/log/letsencrypt
 DEBIAN_FRONTEND=noninteractive /var/lib/dpkg/info/certbot.postrm purge
 [ ! -e /etc/letsencrypt ]
 {CONFIGURATION_TESTS[machine.name]}
@@ -179,6 +244,10 @@ async def undo(machine: Machine) -> None:
         refusal = await run_on(machine, f"{command} 2>&1", exit_code=1)
         assert "/etc/dovecot/local.conf" in refusal
         await run_on(machine, REMOVE_MAIL_LINES)
+    if machine.name == "nginx":
+        await run_on(machine, command)
+        assert list_certbot_renewals(machine) == {REDIRECTING_NAME}, "the undo covers the most recent stop"
+        command += " --all"
     await run_on(machine, command)
 
 
@@ -196,7 +265,8 @@ for file in pathlib.Path('/etc/letsencrypt/renewal').glob('*.conf'):
 
 def expect_same_names_and_key_types(lab: Lab) -> None:
     key_types = {frozenset(item["names"]): item["key_type"].lower() for item in lab.server.read_api("/certificates")}
-    assert key_types == {frozenset(names): "rsa2048" if RSA_NAME in names else "ec256" for names in NAME_SETS}
+    expected = dict.fromkeys(map(frozenset, NAME_SETS), "ec256")
+    assert key_types == expected | {frozenset([RSA_NAME]): "rsa2048", frozenset([DEHYDRATED_NAME]): "ec384"}
 
 
 def list_names_with_current_certificate(lab: Lab, observer: Observer) -> Collection[str]:
@@ -208,21 +278,70 @@ def list_names_with_current_certificate(lab: Lab, observer: Observer) -> Collect
     }
 
 
-async def renew_with_fresh_authorizations(lab: Lab, observer: Observer) -> None:
-    for machine in lab.machines.values():  # months later, the relay has long exited
-        machine.run("systemctl stop acme-manager-client-relay.service")
+async def wait_for_current_certificates(lab: Lab, observer: Observer, names: Collection[str]) -> None:
+    """Wait until exactly these of the observer's names have the server's newest version."""
+
+    async def are_current() -> bool:
+        with suppress(ssl.SSLCertVerificationError):  # an added name has no certificate yet
+            return list_names_with_current_certificate(lab, observer) == names
+        return False
+
+    await eventually(are_current, SETTLE_TIMEOUT_SECONDS)
+
+
+def find_certificate_ids(lab: Lab) -> dict[str, str]:
+    return {name: item["id"] for item in lab.server.read_api("/certificates") for name in item["names"]}
+
+
+async def renew_with_fresh_authorizations(
+    lab: Lab, names: Collection[str], renew: Callable[[Collection[str]], Awaitable[object]]
+) -> None:
+    """Call `renew` for the names that the CA has not validated again, until no name is left."""
     log_offset = len(lab.ca.program.log())
-    ids_by_name = {name: item["id"] for item in lab.server.read_api("/certificates") for name in item["names"]}
-    unvalidated = MIGRATED_NAMES
+    unvalidated = names
     for _ in range(5):  # Pebble reuses one authorization in 100, whatever its settings are
-        await lab.run_admin_cli("certificate", "renew", *{ids_by_name[name] for name in unvalidated})
+        await renew(unvalidated)
         log = lab.ca.program.log()[log_offset:]
         unvalidated = {name for name in unvalidated if f"http://{name}:80/.well-known/acme-challenge/" not in log}
         if not unvalidated:
             break
     assert not unvalidated
 
-    async def are_all_deployed() -> bool:
-        return list_names_with_current_certificate(lab, observer) == MIGRATED_NAMES
 
-    await eventually(are_all_deployed, SETTLE_TIMEOUT_SECONDS)
+async def renew_with_server(lab: Lab, observer: Observer, names: Collection[str]) -> None:
+    for machine in lab.machines.values():  # months later, the relay has long exited
+        machine.run("systemctl stop acme-manager-client-relay.service")
+    ids = find_certificate_ids(lab)
+
+    async def renew(unvalidated: Collection[str]) -> None:
+        await lab.run_admin_cli("certificate", "renew", *{ids[name] for name in unvalidated})
+
+    await renew_with_fresh_authorizations(lab, names, renew)
+    await wait_for_current_certificates(lab, observer, names)
+
+
+async def renew_with_command(lab: Lab, machine: Machine, command: str, *names: str) -> None:
+    await renew_with_fresh_authorizations(lab, names, lambda _unvalidated: run_on(machine, command))
+
+
+async def renew_with_certbot(lab: Lab, machine: Machine, *names: str) -> None:
+    """Renew one certificate, or with several names, all certificates of the machine."""
+    selection = f"--cert-name {names[0]}" if len(names) == 1 else ""
+    await renew_with_command(lab, machine, f"certbot renew --force-renewal {selection}", *names)
+
+
+async def renew_with_old_clients(lab: Lab) -> None:
+    """Renew with three plugins of certbot and with dehydrated. Then renew with lego, while the server is cut off."""
+    nginx = lab.machines["nginx"]
+    apache = lab.machines["apache"]
+    nginx.file(HOOK_LOG).unlink()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(renew_with_certbot, lab, apache, APACHE_NAME)
+        await renew_with_certbot(lab, nginx, REDIRECTING_NAME)
+        await renew_with_certbot(lab, nginx, WEBROOT_NAME)
+    assert WEBROOT_NAME in nginx.file(HOOK_LOG).read_text()
+    await renew_with_command(lab, apache, "dehydrated --cron --force", DEHYDRATED_NAME)
+
+    await lab.network.cut_off(lab.server.program.place)
+    await renew_with_command(lab, nginx, format_lego_command(lab, "renew --days 999 --no-random-sleep"), LEGO_NAME)
+    await lab.network.heal()
