@@ -229,9 +229,8 @@ class Host:
         async with reserve_address(), self.server.running(), trio.open_nursery() as nursery:
             host, port = RELAY_ADDRESS
             nursery.start_soon(RelayListener(fetch).serve_until_idle, await trio.open_tcp_listeners(port, host=host))
-            nursery.start_soon(
-                trio.serve_listeners, answer_as_certbot, await trio.open_tcp_listeners(8888, host=ADDRESS)
-            )
+            certbot_listeners = await trio.open_tcp_listeners(8888, host=ADDRESS)
+            await nursery.start(trio.serve_listeners, answer_as_certbot, certbot_listeners)
             yield
             nursery.cancel_scope.cancel()
 

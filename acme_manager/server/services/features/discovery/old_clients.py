@@ -9,16 +9,19 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
-async def mark_old_client_certificates(inventory: DiscoveryInventory, reports: HostReportRegistry) -> None:
+async def mark_old_client_certificates(
+    deps: NodeDeps, inventory: DiscoveryInventory, reports: HostReportRegistry
+) -> None:
     """As the leader, mark the CT log entries and uploaded files that a host has from an old client.
 
     The mark is stored, because a host reports only the client's newest certificate, and the entries of earlier
     certificates stay until they expire. A host's report counts only for the names of its own certificates.
     Raises storage errors.
     """
-    certificates = inventory.deps.state.certificates
+    certificates = deps.state.certificates
     entries = await inventory.list_visible_certificates(ALL_CERTIFICATES)
     unmarked = [
         entry
