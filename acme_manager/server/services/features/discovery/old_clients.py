@@ -9,11 +9,11 @@ from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
-from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.state.state import ClusterState
 
 
 async def mark_old_client_certificates(
-    deps: NodeDeps, inventory: DiscoveryInventory, reports: HostReportRegistry
+    state: ClusterState, inventory: DiscoveryInventory, reports: HostReportRegistry
 ) -> None:
     """As the leader, mark the CT log entries and uploaded files that a host has from an old client.
 
@@ -21,7 +21,7 @@ async def mark_old_client_certificates(
     certificates stay until they expire. A host's report counts only for the names of its own certificates.
     Raises storage errors.
     """
-    certificates = deps.state.certificates
+    certificates = state.certificates
     entries = await inventory.list_visible_certificates(ALL_CERTIFICATES)
     unmarked = [
         entry

@@ -17,7 +17,7 @@ def build_discovery_inventory(deps: NodeDeps, reports: HostReportRegistry) -> Di
 
     async def refresh() -> None:
         if deps.ring.is_leader():
-            await mark_old_client_certificates(deps, inventory, reports)
+            await mark_old_client_certificates(deps.state, inventory, reports)
         await inventory.refresh_notifications()
 
     tasks.add_subscriptions(inventory.watch_shared_map)

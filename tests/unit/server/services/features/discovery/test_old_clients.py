@@ -29,7 +29,7 @@ async def report_old_certificate(harness, serial: int, owner: str = MANAGED.owne
     installed = InstalledCertificate(issuer=MANAGED.issuer, domain=NAME, old_clients=(old,))
     reports = harness.services.hosts.reports
     reports.accept_report(owner, AgentHostReport(host="web1", certificates=(installed,)))
-    await mark_old_client_certificates(harness.deps, harness.services.features.discovery, reports)
+    await mark_old_client_certificates(harness.state, harness.services.features.discovery, reports)
 
 
 async def test_renewals_of_the_old_client_are_replaced_and_other_certificates_still_alert() -> None:
