@@ -10,6 +10,7 @@ from acme_manager.agent.cli import setup_option_copies
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup import plan
+from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.certbot_files import write
@@ -35,7 +36,8 @@ def host(tmp_path, monkeypatch, capsys):
 
 
 def read_copies(host):
-    return {file.name: file.read_text() for file in host.root.glob("etc/nginx/acme-manager/*")}
+    files = host.root.glob("etc/nginx/acme-manager/*")
+    return {file.name: file.read_text() for file in files if file.name != ROUTE_FILE_NAME}
 
 
 def test_migrated_sites_load_without_the_folder_of_certbot(host):
