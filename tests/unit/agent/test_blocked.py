@@ -76,7 +76,12 @@ async def test_inaccessible_certificate_does_not_block_the_others(host: Host, mo
 
 async def test_file_on_a_hanging_drive_blocks_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     away = host.folder / "away.pem"
-    os.mkfifo(away)  # opening a FIFO blocks too
+    os.mkfifo(away)
+
+    def read_from_hanging_drive(path: Path) -> None:
+        path.read_bytes()  # opening a FIFO blocks too, but the real function skips a FIFO
+
+    monkeypatch.setattr("acme_manager.agent.verification.service_config.read_first_leaf", read_from_hanging_drive)
     (host.folder / "etc").mkdir()
     (host.folder / "etc/dovecot.conf").write_text(f"ssl_cert = <{away}\n")
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
