@@ -78,7 +78,8 @@ class CertificateProbes:
         if previous and previous.start_deadline is not None:
             return previous.start_deadline
         elapsed_seconds = self.activity.seconds_since_hook.get(service.key, math.inf)
-        if previous and previous.boot_id != self.boot.id:
+        # Without any check, the boot is not recorded.
+        if previous and previous.boot_id and previous.boot_id != self.boot.id:
             elapsed_seconds = min(elapsed_seconds, self.boot.age_seconds)
         if elapsed_seconds >= START_GRACE_SECONDS:
             return 0.0

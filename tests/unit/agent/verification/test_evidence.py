@@ -17,6 +17,7 @@ from acme_manager.agent.commands.subcommands import AgentSubcommands
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.verification import services, verifier
+from acme_manager.agent.verification.boot import Boot
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe import sampling
@@ -240,6 +241,17 @@ async def test_one_outdated_process_of_two_is_always_a_failure(machine: Machine,
     assert await machine.verify() == "failure"
     machine.answers[WEB] = [machine.installed]
     assert await machine.verify() == "deployed"
+
+
+async def test_first_check_is_not_taken_for_a_new_boot(machine: Machine, monkeypatch) -> None:
+    async def refuse_handshake(*_) -> LeafCertificate:
+        raise TlsHandshakeRefused("no answer: Connection refused")
+
+    monkeypatch.setattr(verifier, "read_current_boot", lambda: Boot(id="current", age_seconds=120))
+    await machine.start_services()
+    machine.host.configure({**WWW, "check": "127.0.0.1:443"}, look=False)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", refuse_handshake)
+    assert await machine.verify() == "failure"
 
 
 async def test_check_sends_the_proxy_header_that_a_local_site_expects(machine: Machine, monkeypatch) -> None:
