@@ -20,7 +20,7 @@ import structlog
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.daemon import watch_server_for_changes
+from acme_manager.agent.run.daemon import watch_server_for_changes
 from acme_manager.agent.server.client import ServerClient, open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.event_stream import EventStreamFollower

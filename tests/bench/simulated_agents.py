@@ -20,7 +20,7 @@ import attrs
 import h11
 import trio
 
-from acme_manager.agent.daemon import LongPollTimings
+from acme_manager.agent.run.daemon import LongPollTimings
 from acme_manager.agent.server.client import _MAX_CONNECTION_AGE_SECONDS
 from acme_manager.agent.server.connection import CONNECT_TIMEOUT_SECONDS, PreferredServerSelector
 from acme_manager.agent.server.event_stream import _MAX_RECONNECT_SPREAD_SECONDS

@@ -35,7 +35,7 @@ def find_property_tests(core: str) -> Sequence[str]:
 CORES = {
     "domain": Core(["domain"], ["tests/unit/domain", *find_property_tests("domain")]),
     "client": Core(
-        ["agent/planning", "agent/state"],
+        ["agent/run/plan", "agent/state"],
         ["tests/property/test_client_plan.py", "tests/unit/agent"],
     ),
     "election": Core(["server/ring/election"], ["tests/unit/server/ring", "tests/simulation/cluster"]),

@@ -14,8 +14,8 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     KeyRenewal,
 )
-from acme_manager.agent.planning.diff import DEFAULT_KEY_TYPE
-from acme_manager.agent.planning.model import (
+from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
+from acme_manager.agent.run.plan.model import (
     FailedServerQuery,
     FileState,
     InstalledFilesState,
@@ -25,7 +25,7 @@ from acme_manager.agent.planning.model import (
     PlannedStep,
     StepAction,
 )
-from acme_manager.agent.planning.planner import plan_steps
+from acme_manager.agent.run.plan.planner import plan_steps
 from acme_manager.agent.state.local_deployments import LocalDeploymentState, PostDeployHook
 from acme_manager.agent.state.model import (
     AgentState,

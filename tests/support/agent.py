@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring.metrics import AgentMetrics
-from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.util.clock import SystemClock
 from tests.support import closing_check

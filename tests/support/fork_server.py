@@ -57,8 +57,8 @@ _LAZILY_IMPORTED_MODULES = (
     "httpcore",
     "cryptography.hazmat.backends.openssl",
     "acme_manager.server.app",
-    "acme_manager.agent.run",
-    "acme_manager.agent.commands.subcommands",
+    "acme_manager.agent.run.runner",
+    "acme_manager.agent.cli.subcommands",
     "acme_manager.server.cli.data.backup",
     "acme_manager.server.cli.data.restore",
     "acme_manager.server.cli.data.storage",
@@ -339,7 +339,7 @@ def _settle(
 
 
 def _shorten_presence_delays() -> None:
-    from acme_manager.agent import daemon  # noqa: PLC0415 the test run itself needs none of these modules
+    from acme_manager.agent.run import daemon  # noqa: PLC0415 the test run itself needs none of these modules
     from acme_manager.server.services.hosts.streams import disconnects, presence  # noqa: PLC0415
 
     daemon.LongPollTimings = partial(daemon.LongPollTimings, min_wake_interval=1, max_retry_delay=2)

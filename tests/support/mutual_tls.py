@@ -26,7 +26,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key, key_to_pem
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK

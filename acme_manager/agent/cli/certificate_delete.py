@@ -9,8 +9,8 @@ from pathlib import Path
 
 import trio
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
-from acme_manager.agent.run import AgentRunner
+from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.setup.inventory.readers import find_readers
 
 _HOST_ROOT = Path("/")

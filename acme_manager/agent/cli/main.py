@@ -15,13 +15,13 @@ from pathlib import Path
 import structlog
 import trio
 
-from acme_manager.agent import daemon
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.destinations.program import find_broken_destination_programs, find_unverifiable_destinations
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner, is_server_outage
+from acme_manager.agent.run import daemon
+from acme_manager.agent.run.runner import INVALID, OK, UNREACHABLE, AgentRunner, is_server_outage
 from acme_manager.common.build import version_block
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
@@ -131,7 +131,7 @@ def _run_agent_or_command(flags: AgentFlags, command: str, names: Sequence[str])
 
         return delete_certificates(runner, names)
     if command or flags.dry_run or flags.import_from:
-        from acme_manager.agent.commands.subcommands import AgentSubcommands  # the service never prints tables
+        from acme_manager.agent.cli.subcommands import AgentSubcommands  # the service never prints tables
 
         return trio.run(AgentSubcommands(runner=runner).run, command, names)
     if flags.once:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import UNREACHABLE, AgentRunResult
+from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
 from acme_manager.agent.setup.new_host import EnrolledEntry

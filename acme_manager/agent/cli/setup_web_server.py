@@ -15,7 +15,7 @@ from acme_manager.agent.cli.setup_session import (
     RETRY_COMMAND,
     SetupSession,
 )
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.certificate_route import CertificateRoute, plan_certificate_route
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM

@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import AgentRunner
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.common.errors import InputRejected
 from acme_manager.common.portable.no_proxy import is_loopback
 

@@ -13,7 +13,7 @@ import httpx
 import trio
 
 from acme_manager.agent.discovery.files_and_nmap import DiscoveryEntry, OpenServerClient, collect_certificates
-from acme_manager.agent.run import OK, AgentRunner
+from acme_manager.agent.run.runner import OK, AgentRunner
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.common.errors import AcmeManagerError, ConfigInvalid

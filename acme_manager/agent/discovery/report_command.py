@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from acme_manager.agent.discovery.ct_logs import has_certspotter_event, run_certspotter_hook
 from acme_manager.agent.discovery.files_and_nmap import OpenServerClient, report_certificate_files
-from acme_manager.agent.run import AgentRunner
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.common.errors import InvalidRequest, NotFound
 
 

@@ -69,7 +69,7 @@ from acme_manager.agent.files.retained_keys import (
     release_retained_key,
     retain_keys,
 )
-from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
+from acme_manager.agent.run.plan.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.certificates.certificate import Certificate

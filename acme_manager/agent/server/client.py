@@ -15,8 +15,8 @@ import msgspec
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
-from acme_manager.agent.planning.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.resources import ReusableResource
+from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.server.connection import (
     CONNECT_TIMEOUT_SECONDS,
     READ_TIMEOUT_SECONDS,

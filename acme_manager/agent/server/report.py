@@ -15,7 +15,7 @@ import structlog
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import KeyRenewal
-from acme_manager.agent.planning.model import CertificatePlanInput, PlanInput
+from acme_manager.agent.run.plan.model import CertificatePlanInput, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.machine import read_machine_id

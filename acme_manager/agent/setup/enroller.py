@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
-from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.credentials import (

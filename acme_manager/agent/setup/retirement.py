@@ -14,10 +14,10 @@ import attrs
 import trio
 import yaml
 
-from acme_manager.agent.commands.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.export_folder import CERTIFICATE_FILE_NAMES, TRUST_FILE_NAMES
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.readers import find_readers

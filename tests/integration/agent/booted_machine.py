@@ -33,7 +33,7 @@ _AGENT_PROGRAM = Path(sys.executable).with_name("acme-manager-client")
 _AGENT_IMPORTS = """
 import cryptography.hazmat.backends.openssl, httpcore
 from acme_manager.agent.cli import main, service_main, setup_host
-from acme_manager.agent.commands import subcommands
+from acme_manager.agent.cli import subcommands
 """
 
 

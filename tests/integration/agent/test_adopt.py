@@ -11,10 +11,10 @@ import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.commands.adopt import scan_for_certificates, suggest_config_entries
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.install import validate_key_and_chain
-from acme_manager.agent.run import INVALID
+from acme_manager.agent.operations.adopt import scan_for_certificates, suggest_config_entries
+from acme_manager.agent.run.runner import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import served_certificate, web_host
 from tests.support.agent import agent_of

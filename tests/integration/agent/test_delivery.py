@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.nginx import nginx
 from tests.unit.agent.harness import Host, host

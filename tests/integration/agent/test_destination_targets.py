@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.destinations.program import DestinationProgram, DestinationProgramFailed
 from acme_manager.agent.state.model import DeliveryFailureCause
 from acme_manager.common.plugin_runner import locate_shipped_plugin

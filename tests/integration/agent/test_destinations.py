@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import trio
 
-from acme_manager.agent.run import INCOMPLETE
+from acme_manager.agent.run.runner import INCOMPLETE
 from tests.integration.site import eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster

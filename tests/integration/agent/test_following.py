@@ -10,7 +10,7 @@ from quart import Response
 from trio.testing import wait_all_tasks_blocked
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.daemon import LongPollTimings, watch_server_for_changes
+from acme_manager.agent.run.daemon import LongPollTimings, watch_server_for_changes
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable

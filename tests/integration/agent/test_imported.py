@@ -13,7 +13,7 @@ from cryptography import x509
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.planning.model import StepAction
+from acme_manager.agent.run.plan.model import StepAction
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import EXPIRY, INTERMEDIATE, ROOT, sign_csr
 from tests.integration.agent.web_host import served_certificate, web_host

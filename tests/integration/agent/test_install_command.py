@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.run import INCOMPLETE
+from acme_manager.agent.run.runner import INCOMPLETE
 from tests.integration.agent.web_host import PLAIN, SECRET, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import case, eventually, leaf, open_site
 from tests.support import closing_check

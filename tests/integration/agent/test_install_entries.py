@@ -10,7 +10,7 @@ from pathlib import Path
 from cryptography import x509
 
 from acme_manager.agent.files.formats import key_matches_certificate
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.support.admin_cli import run_cli
 from tests.support.agent import agent_of
 from tests.support.mutual_tls import CLIENT_ISSUER, SERVER_ISSUER, mutual_tls

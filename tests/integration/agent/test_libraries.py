@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from acme_manager.agent.run import UNREACHABLE
+from acme_manager.agent.run.runner import UNREACHABLE
 from tests.support.program import free_port
 
 ROOT = Path(__file__).parents[3]
@@ -40,7 +40,7 @@ sys.meta_path.insert(0, OnlyLocked)
 from acme_manager.common.cli import start
 code = start.client()
 print(*{one.partition(".")[0] for one in sys.modules} & set(there) - {"acme_manager"})
-for one in ("agent.commands.subcommands", "agent.commands.adopt", "common.storage.vault"):
+for one in ("agent.cli.subcommands", "agent.operations.adopt", "common.storage.vault"):
     import_module(f"acme_manager.{one}")
 sys.exit(code)
 """

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from cryptography import x509
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.integration.site import case, eventually, open_site
 from tests.support import closing_check
 from tests.support.agent import agent_of

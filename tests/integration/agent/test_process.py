@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from acme_manager.agent.files.install import validate_key_and_chain
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from tests.integration.site import eventually, open_site
 from tests.support import closing_check
 from tests.support.agent import Agent, agent_of

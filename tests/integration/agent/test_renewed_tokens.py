@@ -16,7 +16,7 @@ from typing import Any
 import attrs
 
 from acme_manager.agent.files.layout import TOKENS_FILE_NAME
-from acme_manager.agent.run import INCOMPLETE
+from acme_manager.agent.run.runner import INCOMPLETE
 from acme_manager.domain.times import format_go_time, parse_go_time
 from tests.integration.site import case, eventually
 from tests.support.agent import Agent, agent_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.integration.issuance.recovery import back_up, lose_everything_and_restore
 from tests.integration.site import eventually
 from tests.support.admin_cli import run_cli

@@ -30,8 +30,8 @@ CLIENT = Path(sys.executable).with_name("acme-manager-client")
 IMPORTS = f"""
 from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli import setup_host
-from acme_manager.agent import run
-from acme_manager.agent.commands import subcommands
+from acme_manager.agent.run import runner
+from acme_manager.agent.cli import subcommands
 from acme_manager.agent.verification import listeners
 from acme_manager.common.tls_probe import sampling
 from acme_manager.domain.certificates import chain

@@ -16,7 +16,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.integration.health.fleet import ISSUER, PORTS, Host, read_run_time
 from tests.integration.health.observer import Answer, observe
 from tests.integration.health.server import Server, open_server, retry

@@ -18,7 +18,7 @@ from random import Random
 import pytest
 from cryptography import x509
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.common.util.concurrency import map_concurrently
 from tests.integration.health.expectations import Fault, ManagedCertificate, Shown, SiteObserver, find_disagreements
 from tests.integration.health.fleet import ISSUER, read_run_time

@@ -41,8 +41,8 @@ _AGENT_IMPORTS = """
 import pathlib, sys
 sys.path.insert(0, {source!r})
 import cryptography.hazmat.backends.openssl, httpcore
-from acme_manager.agent import run
-from acme_manager.agent.commands import subcommands
+from acme_manager.agent.run import runner
+from acme_manager.agent.cli import subcommands
 from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.verification import service_config
 

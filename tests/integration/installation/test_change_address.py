@@ -15,7 +15,7 @@ import httpx
 import trio
 import yaml
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.domain.certificates.chain import describe_chain
 from scripts.support.markdown_pages import blocks
 from tests.integration.site import case, eventually

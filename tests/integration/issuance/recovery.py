@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyrage import x25519
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.support.mutual_tls import MutualTls
 
 

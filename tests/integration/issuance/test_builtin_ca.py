@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.common.config.embedded import EmbeddedConfig
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.common.errors import IssuanceFailed

@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.common.util.clock import SystemClock
 from tests.integration.site import case, eventually
 from tests.support.go_clock import set_clock

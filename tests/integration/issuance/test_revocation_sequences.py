@@ -19,7 +19,7 @@ import trio
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.run import OK, AgentRunResult
+from acme_manager.agent.run.runner import OK, AgentRunResult
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning
 from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.storage.vault import open_vault

@@ -11,7 +11,7 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.agent.daemon import AgentService, watch_server_for_changes
+from acme_manager.agent.run.daemon import AgentService, watch_server_for_changes
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.common.util.concurrency import run_in_background

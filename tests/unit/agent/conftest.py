@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from acme_manager.agent.cli import certificate_delete
-from acme_manager.agent.commands import access_release
+from acme_manager.agent.operations import access_release
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.verification import services

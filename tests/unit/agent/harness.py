@@ -22,13 +22,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent import run
 from acme_manager.agent.cli.certificate_delete import list_possible_uses
-from acme_manager.agent.commands import access_release
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring.metrics import AgentMetrics
-from acme_manager.agent.run import AgentRunner, AgentRunResult
+from acme_manager.agent.operations import access_release
+from acme_manager.agent.run import runner as runner_module
+from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.offered_trust import OfferedTrust
@@ -346,7 +346,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
         made.vault.opened += 1
         yield made.vault
 
-    monkeypatch.setattr(run, "open_server_client", open_manager)
+    monkeypatch.setattr(runner_module, "open_server_client", open_manager)
     monkeypatch.setattr(access_release, "open_server_client", open_manager)
     monkeypatch.setattr(vault, "open_vault", open_vault)
     return made

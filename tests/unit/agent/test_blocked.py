@@ -16,11 +16,11 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files import certificate_files
 from acme_manager.agent.files import install as installer
 from acme_manager.agent.files.layout import CertificatePaths
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.common.tls_probe import sampling

@@ -14,7 +14,7 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.agent.config.load import LastValidConfigCache, wait_until_file_settles
-from acme_manager.agent.run import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
+from acme_manager.agent.run.runner import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.util.clock import SystemClock
 from tests.support.program import WAIT_TIMEOUT_SECONDS

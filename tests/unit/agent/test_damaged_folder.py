@@ -14,9 +14,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from structlog.testing import capture_logs
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
-from acme_manager.agent.run import OK, UNREACHABLE
+from acme_manager.agent.run.runner import OK, UNREACHABLE
 from acme_manager.domain.certificates.certificate import certificate_from_json, certificate_to_json
 from tests.unit.agent.harness import Host, host
 

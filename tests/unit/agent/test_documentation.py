@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.hooks.command import HookCommand
-from acme_manager.agent.planning.model import StepAction
+from acme_manager.agent.run.plan.model import StepAction
 from acme_manager.common.config.model import VaultConfig
 from acme_manager.common.config.schema import list_section_keys
 from scripts.generators.reference_tables import SECTIONS

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from acme_manager.agent.files.install import validate_key_and_chain
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]

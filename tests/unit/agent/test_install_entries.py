@@ -9,10 +9,10 @@ import attrs
 import pytest
 from msgspec.structs import asdict
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.matching import certificate_identity
 from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.common.errors import ConfigInvalid, InputRejected
@@ -183,7 +183,7 @@ async def test_search_timeout_keeps_the_files_and_blames_no_service(
     await run_actions(host)
     host.configure(OWN)
     monkeypatch.setattr("acme_manager.agent.setup.inventory.readers.search_references", lambda *_: ([], False))
-    monkeypatch.setattr("acme_manager.agent.phases.inspection.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
+    monkeypatch.setattr("acme_manager.agent.run.inspection.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
     assert "timed out: the next run searches again" in (await host.run()).problems[0]
     assert await host.delete("shared") == INCOMPLETE
     assert "did not finish" in capsys.readouterr().out
@@ -235,9 +235,7 @@ async def test_move_to_a_covering_certificate_is_no_error(
         assert (await host.run()).exit_code == exit_code
     assert host.text("ca/own.example.org.key")
     assert not host.server.calls
-    monkeypatch.setattr(
-        "acme_manager.agent.phases.inspection.find_config_file_referencing", lambda _paths: "nginx.conf"
-    )
+    monkeypatch.setattr("acme_manager.agent.run.inspection.find_config_file_referencing", lambda _paths: "nginx.conf")
     assert (await host.run()).exit_code == INCOMPLETE
 
 

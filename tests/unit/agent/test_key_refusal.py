@@ -3,7 +3,7 @@
 import pytest
 
 from acme_manager.agent.files.formats import key_matches_csr
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.agent.server.errors import KeyRefused
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.certificates.keys import csrs_have_same_key

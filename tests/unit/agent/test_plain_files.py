@@ -12,7 +12,7 @@ import pytest
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.install import roll_back_to_previous_version, validate_key_and_chain
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from tests.unit.agent.files.helpers import install_files
 from tests.unit.agent.format_1_host import configure, move_in
 from tests.unit.agent.harness import Host, host

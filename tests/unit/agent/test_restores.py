@@ -10,7 +10,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.harness import Host, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair

@@ -12,8 +12,8 @@ import pytest
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.hooks import runner
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.agent.steps.installer import CertificateInstaller
+from acme_manager.agent.run.apply.installer import CertificateInstaller
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.domain.certificates.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.harness import Host, host

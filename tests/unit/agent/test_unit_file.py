@@ -7,8 +7,8 @@ from pathlib import Path
 
 import yaml
 
-from acme_manager.agent.daemon import STOP_TIMEOUT_SECONDS
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.run.daemon import STOP_TIMEOUT_SECONDS
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.cli import migration_run, setup_host, setup_migration
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup import certificate_route, host_route, plan, reload_hooks

@@ -12,7 +12,7 @@ import trio
 from acme_manager.agent.cli import setup_host, upgrade_agent
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.main import main
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
@@ -80,7 +80,7 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
         cmd_enabled=True,
         post_cmd_run=f"touch {folder}/reloaded",
     )
-    monkeypatch.setattr("acme_manager.agent.run.SystemClock", lambda: host.clock)
+    monkeypatch.setattr("acme_manager.agent.run.runner.SystemClock", lambda: host.clock)
     monkeypatch.setenv("ACME_MANAGER_TOKEN", encode_bearer_token("t", "s"))
     places = AgentInstallation(folder)
     places.config.parent.mkdir(parents=True)

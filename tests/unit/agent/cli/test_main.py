@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from acme_manager.agent.cli.main import main
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.util.files import get_user_name
 from tests.support.program import find_program, free_port
@@ -121,7 +121,7 @@ def test_permission_error_names_the_user_and_the_file(
     path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", "/etc/client-config.yml")
-    monkeypatch.setattr("acme_manager.agent.commands.subcommands.load_agent_config", Mock(side_effect=refused))
+    monkeypatch.setattr("acme_manager.agent.cli.subcommands.load_agent_config", Mock(side_effect=refused))
     assert main(["renew", "www", f"--client.config-path={path}"]) == 1
     assert (
         f'err="/etc/client-config.yml: Permission denied for {get_user_name(os.geteuid())}"' in capfd.readouterr().err

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from acme_manager.agent.cli import setup_host, setup_web_server
 from acme_manager.agent.config.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
-from acme_manager.agent.phases.apply import PlannedStepResult
-from acme_manager.agent.planning.model import CertificatePlanInput
-from acme_manager.agent.run import UNREACHABLE, AgentRunResult
+from acme_manager.agent.run.apply.executor import PlannedStepResult
+from acme_manager.agent.run.plan.model import CertificatePlanInput
+from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup import agent_service, plan, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo

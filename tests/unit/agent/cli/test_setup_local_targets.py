@@ -13,7 +13,7 @@ import pytest
 
 from acme_manager.agent.cli import setup_host
 from acme_manager.agent.cli.setup_dialogue import confirm
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.list_cache import ServerListCache

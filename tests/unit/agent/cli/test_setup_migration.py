@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
-from acme_manager.agent.commands.access_release import HostAccess
+from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor

@@ -9,9 +9,9 @@ import pytest
 from acme_manager.agent.cli import setup_install, setup_web_server
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
-from acme_manager.agent.phases.apply import PlannedStepResult
-from acme_manager.agent.planning.model import CertificatePlanInput
-from acme_manager.agent.run import AgentRunResult
+from acme_manager.agent.run.apply.executor import PlannedStepResult
+from acme_manager.agent.run.plan.model import CertificatePlanInput
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment, RenewalFailure
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.retirement import Retirement

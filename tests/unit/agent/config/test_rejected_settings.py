@@ -15,7 +15,7 @@ from acme_manager.agent.cli.main import main
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.formats import generate_private_key_pem
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]

@@ -13,10 +13,10 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.config.load import LastValidConfigCache
 from acme_manager.agent.destinations import scheduling
-from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.common.errors import NotFound
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import run_in_background

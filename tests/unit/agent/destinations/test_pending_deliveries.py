@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.unit.agent.destinations.devices import device
 from tests.unit.agent.destinations.harness import NAME, configure, impatient, later, metric, reported
 from tests.unit.agent.harness import Host, host

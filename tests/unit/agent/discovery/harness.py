@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from tests.unit.agent.harness import Host
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from tests.unit.agent.discovery.harness import report, reported_certificates
 from tests.unit.agent.harness import Host, host

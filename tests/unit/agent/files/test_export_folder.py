@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.agent.files.permissions import read_file_permissions
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.unit.agent.files.helpers import GUEST, add_acl_entry
 from tests.unit.agent.harness import host
 

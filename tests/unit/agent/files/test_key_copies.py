@@ -10,7 +10,7 @@ import pytest
 
 from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.files.permissions import apply_file_permissions, read_file_permissions, remove_acl
-from acme_manager.agent.run import OK
+from acme_manager.agent.run.runner import OK
 from tests.unit.agent.harness import host
 
 __all__ = ["host"]

@@ -12,7 +12,7 @@ import pytest
 
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.files.permissions import read_file_permissions
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.unit.agent.files.helpers import GUEST, add_acl_entry
 from tests.unit.agent.files.shared_folder import open_folder
 from tests.unit.agent.format_1_host import FOLDER, move_in

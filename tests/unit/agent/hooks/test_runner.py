@@ -14,13 +14,13 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.hooks.runner import HookRunner
-from acme_manager.agent.planning.model import StepAction
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.run.apply.installer import CertificateInstaller
+from acme_manager.agent.run.plan.model import StepAction
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.agent.steps.installer import CertificateInstaller
 from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.harness import Host, Server, fill, host
 

@@ -9,9 +9,9 @@ import pytest
 import structlog
 import trio
 
-from acme_manager.agent import run
-from acme_manager.agent.commands.subcommands import AgentSubcommands
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.run import runner as runner_module
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
@@ -97,7 +97,7 @@ async def test_failed_discovery_neither_stops_verification_nor_empties_the_inven
 async def test_failed_report_does_not_fail_the_run(host: Host, monkeypatch, replacement, reason) -> None:
     monkeypatch.setattr(Server, "send_host_report", replacement)
     if reason == "timeout":
-        monkeypatch.setattr(run, "REPORT_TIMEOUT_SECONDS", 0.05)
+        monkeypatch.setattr(runner_module, "REPORT_TIMEOUT_SECONDS", 0.05)
     await assert_main_job_succeeds(host)
     assert failures(host, "reporting", reason) == 1
 

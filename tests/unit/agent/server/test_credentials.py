@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.admin_cli.contexts import parse_server_urls
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import AgentRunner
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
 from acme_manager.agent.server.errors import describe_connection_error

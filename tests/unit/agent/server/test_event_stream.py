@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.daemon import AgentService, watch_server_for_changes
+from acme_manager.agent.run.daemon import AgentService, watch_server_for_changes
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerUnavailable

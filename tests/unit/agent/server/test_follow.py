@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.agent.daemon import LongPollTimings, watch_server_for_changes
+from acme_manager.agent.run.daemon import LongPollTimings, watch_server_for_changes
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.list_tracker import ServerListTracker

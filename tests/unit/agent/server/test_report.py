@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
-from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState, PlanInput
+from acme_manager.agent.run.plan.model import FailedServerQuery, FileState, InstalledFilesState, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import (

@@ -14,7 +14,7 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.local_deployments import LocalDeploymentState
 from acme_manager.agent.state.model import CertificateStateEntry, parse_state_file
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import yaml
 
-from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.verification.last_check import read_last_checks
 from acme_manager.common.errors import ConfigInvalid

@@ -13,8 +13,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
-from acme_manager.agent.run import INCOMPLETE, OK, UNREACHABLE
+from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.run.runner import INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.domain.private_ca.retired_root import RetiredRoot

@@ -13,9 +13,9 @@ import attrs
 import pytest
 import trio
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
-from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.boot import Boot
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener

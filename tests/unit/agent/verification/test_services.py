@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 import pytest
 from cryptography import x509
 
-from acme_manager.agent.commands.subcommands import AgentSubcommands
-from acme_manager.agent.run import INCOMPLETE, OK
+from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.common.tls_probe import sampling

@@ -12,7 +12,7 @@ import pytest
 
 from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli.commands import AGENT
-from acme_manager.agent.commands.subcommands import AgentSubcommands
+from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.server.cli import main as server
 from acme_manager.server.cli.commands import SERVER

@@ -12,8 +12,8 @@ import attrs
 import pytest
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, ListedCertificate
-from acme_manager.agent.planning.model import PlanInput, StepAction
-from acme_manager.agent.planning.planner import plan_steps
+from acme_manager.agent.run.plan.model import PlanInput, StepAction
+from acme_manager.agent.run.plan.planner import plan_steps
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.common.config.schema import parse_section
 from acme_manager.domain.audit.search import AuditSearchCriteria

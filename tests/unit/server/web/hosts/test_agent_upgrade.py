@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.agent.cli.upgrade_agent import UpgradeRefused, fetch_upgrade_script
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.run import AgentRunner
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.common.build import AgentPackageRepository, is_older_version
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.domain.hosts.host_report import AgentHostReport

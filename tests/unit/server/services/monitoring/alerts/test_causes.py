@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 import trio
 
-from acme_manager.agent.planning.deletions import NO_LONGER_ON_SERVER_REASON
+from acme_manager.agent.run.plan.deletions import NO_LONGER_ON_SERVER_REASON
 from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_probe_result
 from acme_manager.common.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background

@@ -1,0 +1,40 @@
+"""Describes what a run would do, including the revocations that are not steps of its plan."""
+
+from __future__ import annotations
+
+from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.run.plan.model import FailedServerQuery, PlannedStep, StepAction
+from acme_manager.agent.run.prepared_run import PreparedRun
+
+_DEFERRED_REVOCATION_REASON = "the replaced version is revoked once the new version is served (revoke_on_update)"
+
+
+def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
+    """Return the rows that `--dry-run` prints, each with an action, a certificate and a reason."""
+    common = prepared.context.common
+    rows = [
+        {"action": str(step.action), "certificate": step.identity, "reason": _describe_step(step, common)}
+        for step in prepared.steps
+    ]
+    if common.revoke_on_update and not isinstance(prepared.plan_input.server, FailedServerQuery):
+        rows += [
+            {"action": "revoke", "certificate": identity, "reason": _DEFERRED_REVOCATION_REASON}
+            for identity, entry in prepared.plan_input.record.items()
+            if entry.doomed
+            and entry.doomed != entry.fingerprint
+            and not prepared.context.config.only_installs(identity)
+        ]
+    return rows
+
+
+def _describe_step(step: PlannedStep, common: CommonSection) -> str:
+    """Return a step's reason, followed by the consequences that can't be undone."""
+    parts = [step.reason]
+    if step.action is StepAction.DELETE and common.revoke_on_delete:
+        parts.append("the certificate is also revoked (revoke_on_delete)")
+    if step.action is StepAction.REISSUE:
+        if step.new_key and not common.certificate_keyfile_no_generate:
+            parts.append("the key is replaced")
+        if common.revoke_on_update and not step.revocation_skip_reason:
+            parts.append("the old certificate is revoked (revoke_on_update)")
+    return "; ".join(parts)

@@ -1,0 +1,139 @@
+"""Prints the tables of the subcommands: coloured in a terminal, plain columns elsewhere, JSON on request."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.agent.run.plan.model import StepAction
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
+
+_NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped
+_NO_CERTIFICATES_MESSAGE = (
+    "no certificates to show. `status` shows the certificates in the agent's configuration, and `list` shows those on "
+    "the server that this token may read"
+)
+_TWO_LINE_HEADINGS = ("days_left", "next_renewal")  # wider than their values, and names need the space
+_EXPIRY_WARNING_DAYS = 14
+_EXPIRY_CRITICAL_DAYS = 3
+_ACTION_COLOURS = {
+    StepAction.KEEP: "dim",
+    StepAction.CREATE: "green",
+    StepAction.DELETE: "red",
+    StepAction.REMOVE: "red",
+    StepAction.SCHEDULE: "yellow",
+}
+
+
+class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One certificate, as `status` and `list` show it; None means unknown or not applicable."""
+
+    certificate: str
+    names: Sequence[str] = ()
+    days_left: int | None = None
+    next_renewal: str | None = None
+    renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
+    renewal_paused: bool = False
+    installed: str | None = None
+    served: str | None = None
+    verification: str | None = None  # a code for `served`, for scripts
+    not_verified: Sequence[str] | None = None  # names, addresses and ports that verification has skipped
+    delivered: str | None = None  # to all destinations
+    to_do: str | None = None
+    error: str | None = None  # a code for `to_do`, for scripts
+    tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
+
+
+def build_status_row(identity: str, server_certificate: Certificate | None, now: datetime) -> StatusRow:
+    """Return a row with the names, expiry and renewal date that the server reports for a certificate."""
+    if server_certificate is None:
+        return StatusRow(certificate=identity)
+    names = [server_certificate.domain, *split_comma_list(server_certificate.san)]
+    days_left: int | None = None
+    with suppress(ValueError):
+        days_left = days_until(parse_go_time(server_certificate.expires), now)
+    due = server_certificate.renewal_due if isinstance(server_certificate, ListedCertificate) else ""
+    renewal = due[: len("YYYY-MM-DD")] or None
+    return StatusRow(
+        certificate=identity,
+        names=names,
+        days_left=days_left,
+        next_renewal=None if server_certificate.renewal_paused else renewal,
+        renewal_paused=server_certificate.renewal_paused,
+        renewed_manually=server_certificate.renewer is Renewer.PERSON,
+    )
+
+
+def days_until(end: datetime, now: datetime) -> int:
+    """Return the number of whole days until a time; negative once the time has passed."""
+    return int((end - now).total_seconds() // SECONDS_PER_DAY)
+
+
+def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:
+    """Print a table of certificates; columns without any values are left out."""
+    if not as_json:
+        rows = [replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
+        rows = [replace(row, next_renewal="paused") if row.renewal_paused else row for row in rows]
+    row_dicts = [msgspec.structs.asdict(row) for row in rows]
+    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
+    print_table_or_json(
+        row_dicts, [name for name in columns if name not in {"renewed_manually", "renewal_paused"}], as_json=as_json
+    )
+
+
+def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
+    """Print rows as a table with these columns, or with all their fields as JSON."""
+    if as_json:
+        print(json.dumps(rows, indent=2))
+        return
+    if not rows:
+        print(_NO_CERTIFICATES_MESSAGE, file=sys.stderr)
+        return
+    output = create_stdout_console()
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for name in columns:
+        heading = name.replace("_", " ").upper()
+        if output.is_terminal and name in _TWO_LINE_HEADINGS:
+            heading = heading.replace(" ", "\n")
+        table.add_column(heading, justify="right" if name == "days_left" else "left", overflow="fold")
+    for row in rows:
+        cells = [_format_table_cell(name, row[name]) for name in columns]
+        plain = [Text(cell.plain.replace("\n", ",")) for cell in cells]
+        table.add_row(*(cells if output.is_terminal else plain))
+    output.print(table)
+
+
+def _format_table_cell(column: str, value: Any) -> Text:
+    if value is None:
+        return Text("-", "dim")
+    if column == "action":
+        return Text(value, _ACTION_COLOURS.get(value, "cyan"))
+    if column == "names":
+        return Text("\n".join(value) if value else "-")
+    if column == "days_left":
+        if value < _EXPIRY_CRITICAL_DAYS:
+            return Text(str(value), "bold red")
+        return Text(str(value), "yellow" if value < _EXPIRY_WARNING_DAYS else "green")
+    if column in {"installed", "served", "delivered"}:
+        return Text(value, "green" if value == "yes" else "yellow")
+    return Text(str(value))
+
+
+def create_stdout_console() -> Console:
+    """Return the console for standard output."""
+    default = Console(highlight=False)
+    return default if default.is_terminal else Console(highlight=False, width=_NON_TERMINAL_WIDTH)

@@ -1,1 +1,0 @@
-"""The interactive commands, such as `status`, `renew` and `--import`. Start reading at `subcommands.py`."""

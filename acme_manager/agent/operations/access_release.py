@@ -1,0 +1,117 @@
+"""Ends this host's access to the certificates that it no longer installs, and says what became of that access."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from http import HTTPStatus
+
+import attrs
+import trio
+
+from acme_manager.agent.config.model import AgentConfig, CommonSection, InstallEntry
+from acme_manager.agent.run.runner import AgentRunner
+from acme_manager.agent.server.client import open_server_client
+from acme_manager.agent.server.connection import ServerConnectionSettings
+from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.state.matching import match_server_certificates
+from acme_manager.agent.state.model import EntriesByIdentity
+from acme_manager.agent.state.state_file import open_state_file
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+_TIMEOUT_SECONDS = 30.0
+_UNKNOWN_ROUTE_STATUSES = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED})
+_FEW_RETRIES = CommonSection(http_client_retry_max=1)  # an undo must not wait long for a server that is gone
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostAccess:
+    """The host's credentials and installed certificates, read before a command deletes or forgets them."""
+
+    credentials: ServerConnectionSettings
+    entries: EntriesByIdentity
+
+    @classmethod
+    async def load(cls, runner: AgentRunner, common: CommonSection) -> HostAccess:
+        """Read the token and the state file. Raises AcmeManagerError."""
+        credentials = await trio.to_thread.run_sync(runner.load_server_credentials, common)
+        return cls(credentials=credentials, entries=dict((await open_state_file(common, read_only=True)).entries))
+
+    @property
+    def token_id(self) -> str:
+        """The ID of the host's token; a placeholder if the token is malformed."""
+        try:
+            return decode_bearer_token(self.credentials.token)[0]
+        except AcmeManagerError:
+            return "TOKEN"
+
+    async def can_read(self, identity: str) -> bool:
+        """Return True if the server gives this host a certificate for an `install` entry. Raises AcmeManagerError."""
+        async with open_server_client(self.credentials, _FEW_RETRIES) as server_client:
+            return identity in self._match([identity], await server_client.list_certificates())
+
+    async def release(self, removed: Collection[str], remaining: Collection[str]) -> str:
+        """Give up the certificates of the `removed` identities, and return the result, also of a failure."""
+        try:
+            with trio.fail_after(_TIMEOUT_SECONDS):
+                released = await self._send_release(removed, remaining)
+        except trio.TooSlowError:
+            reason = f"the server has not answered within {_TIMEOUT_SECONDS:g} s"
+        except ServerRejectedRequest as error:
+            if error.status == HTTPStatus.UNAUTHORIZED:  # the undo of a migration revokes a token without certificates
+                return "The server no longer accepts this host's token, so the host can download no certificate."
+            is_unknown_route = error.status in _UNKNOWN_ROUTE_STATUSES
+            reason = "the server's release is too old to end a host's access" if is_unknown_route else str(error)
+        except AcmeManagerError as error:
+            reason = str(error)
+        else:
+            return _describe_release(removed, released)
+        return describe_remaining_access(self.token_id, removed, reason)
+
+    async def _send_release(self, removed: Collection[str], remaining: Collection[str]) -> Collection[str]:
+        """Return the identities whose certificates no remaining entry installs under another name."""
+        async with open_server_client(self.credentials, _FEW_RETRIES) as server_client:
+            matched = self._match([*removed, *remaining], await server_client.list_certificates())
+            # The grant of a deleted certificate would pass to its replacement.
+            uids = {identity: entry.uid for identity, entry in self.entries.items()}
+            uids |= {identity: certificate.ref.uid for identity, certificate in matched.items()}
+            needed = {uids[identity] for identity in remaining if uids.get(identity)}
+            released = [identity for identity in removed if uids.get(identity) not in needed]
+            released_uids = {uids[identity] for identity in released if uids.get(identity)}
+            try:
+                if released_uids:
+                    await server_client.release_certificates(released_uids, get_reported_host_name())
+            except ServerRejectedRequest:
+                if matched.keys() & released:  # otherwise, a deletion or a migration's undo has ended the access
+                    raise
+        return released
+
+    def _match(self, identities: Iterable[str], readable: Iterable[Certificate]) -> Mapping[str, Certificate]:
+        config = AgentConfig(certificates=tuple(InstallEntry(install=identity) for identity in identities))
+        return match_server_certificates(config, self.entries, readable)
+
+
+def describe_remaining_access(token_id: str, identities: Collection[str], reason: object) -> str:
+    """Return the notice for certificates that the host's token may still download."""
+    return (
+        f"Warning: this host may still download {format_truncated_name_list(sorted(identities))}, also with future "
+        f"keys: {str(reason).rstrip('.')}.\nTo end that access, run `acme-manager token update {token_id}` with one "
+        "`--install ID` for each certificate that the token's hosts still need, or with `--clear installs` if they "
+        "need none."
+    )
+
+
+def _describe_release(removed: Collection[str], released: Collection[str]) -> str:
+    lines = [
+        f"This host keeps its access to {identity}, because another entry installs the same certificate."
+        for identity in sorted(set(removed) - set(released))
+    ]
+    if released:
+        lines.append(
+            f"This host can no longer download {format_truncated_name_list(sorted(released))}. If the host must not "
+            "know the current private key, run `acme-manager certificate replace-key CERTIFICATE`."
+        )
+    return "\n".join(lines)

@@ -1,1 +1,0 @@
-"""The phases of `agent/run.py` around planning: inspect the host, apply the plan, export, and record the result."""
