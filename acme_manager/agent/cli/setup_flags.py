@@ -52,7 +52,8 @@ class SetupFlags:
     replace: bool = flag(
         "replace",
         False,
-        "Give a wildcard certificate also to the sites that have a certificate for their exact name. "
+        "Replace a site's certificate of the other key type, instead of serving both, and give a wildcard certificate "
+        "also to the sites that have a certificate for their exact name. "
         "With --target: switch the service or destination from another certificate to this certificate.",
     )
     yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")

@@ -35,9 +35,10 @@ from acme_manager.agent.setup.web_servers.detection import (
     detect_web_servers,
     get_web_server_name,
 )
-from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_TARGETS_ADVICE = (
     "For another service, end the command with `sudo sh -s -- --target=container`, or java, mail or files"
@@ -49,7 +50,11 @@ def plan_web_server_install(session: SetupSession, prompter: SettingPrompter) ->
     setup = session.setup
     server = _choose_web_server(setup.web_server, prompter)
     server_name = get_web_server_name(server)
-    plan = plan_host_setup(server, setup.enrollment, session.host, replaces_exact=setup.replace)
+    make_plan = partial(plan_host_setup, server, setup.enrollment, session.host, replaces_exact=setup.replace)
+    plan = make_plan(replaces_other_key_type=setup.replace)
+    is_attended = prompter.is_interactive and not session.flags.yes
+    if is_attended and plan.retained_certificates and _ask_to_replace_other_key_type(plan, prompter):
+        plan = make_plan(replaces_other_key_type=True)
     configs = render_agent_configs(session.host.places, [plan])
     route = plan_certificate_route(session.host, setup.enrollment, plan.change.edits) if server else None
     return InstallPlan(
@@ -97,6 +102,17 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
             "--web-server", question, validate_web_server_name, answer=requested_name or only_candidate
         )
     ]
+
+
+def _ask_to_replace_other_key_type(plan: HostSetupPlan, prompter: SettingPrompter) -> bool:
+    retained = plan.retained_certificates
+    files = format_truncated_name_list([str(certificate.path) for certificate in retained])
+    question = (
+        f"The new certificate has an {plan.certificate.algorithm} key, and the site has the {retained[0].algorithm} "
+        f"certificate {files}. If the site keeps both, browsers may not get the new certificate.\n"
+        f"Replace the {retained[0].algorithm} certificate?"
+    )
+    return prompter.ask_setting("--replace", question, parse_yes_or_no, default="yes")
 
 
 @contextmanager
@@ -153,7 +169,7 @@ def _describe_plan(plan: HostSetupPlan) -> Iterator[str]:
         yield from describe_edits(plan.change.edits)
     for note in plan.notes:
         yield f"\n{note}"
-    reasons = [f"{result.name}: {result.reason}" for result in list_name_results(plan, confirmed=()) if result.reason]
+    reasons = [f"{result.name}: {result.reason}" for result in list_name_results(plan, confirmed={}) if result.reason]
     if reasons:
         yield "\n  - ".join(["\nFor these names, you get the files and the lines to add yourself:", *reasons])
 

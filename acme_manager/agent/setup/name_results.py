@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -42,10 +42,10 @@ class NameResult(msgspec.Struct, frozen=True):
         return f"  {self.name}: {self.status}{self.details}"
 
 
-def list_name_results(plan: HostSetupPlan, confirmed: Collection[NameOutcome]) -> Sequence[NameResult]:
+def list_name_results(plan: HostSetupPlan, confirmed: Mapping[NameOutcome, str]) -> Sequence[NameResult]:
     """Return the results for the certificate's names, and for the configured names that its wildcards cover.
 
-    `confirmed` has the places at which a client has received the certificate.
+    `confirmed` has the places at which a client has received the certificate, and the key type that a browser gets.
     """
     if plan.server is None:
         return []
@@ -71,7 +71,7 @@ def list_name_results(plan: HostSetupPlan, confirmed: Collection[NameOutcome]) -
 
 
 def _judge_name(
-    name: str, outcomes: Sequence[NameOutcome], plan: HostSetupPlan, server: str, confirmed: Collection[NameOutcome]
+    name: str, outcomes: Sequence[NameOutcome], plan: HostSetupPlan, server: str, confirmed: Mapping[NameOutcome, str]
 ) -> NameResult:
     new = plan.certificate
     if name in plan.change.left_out:
@@ -85,7 +85,8 @@ def _judge_name(
     ports = sorted({outcome.address[1] for outcome in outcomes if outcome in confirmed})
     if ports:
         label = "port" if len(ports) == 1 else "ports"
-        return NameResult(name, NameStatus.SERVED, f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}")
+        details = f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}"
+        return NameResult(name, NameStatus.SERVED, details + _describe_browser_choice(outcomes, new.file, confirmed))
     planned_ports = {outcome.address[1] for outcome in outcomes if outcome.gets_file(new.file)}
     if planned_ports == {0}:
         details = ": the site is configured, but has no TCP port to connect to. Test the site from a client."
@@ -97,6 +98,21 @@ def _judge_name(
         if outcome.has_own_site and outcome.after:
             return _build_unserved_result(name, f"the configuration still selects {outcome.after[0].path}", server)
     return _build_unserved_result(name, "the name has no site of its own, either with TLS or on port 80", server)
+
+
+def _describe_browser_choice(outcomes: Sequence[NameOutcome], file: Path, confirmed: Mapping[NameOutcome, str]) -> str:
+    """Return a further line if a name gets a certificate of the other key type beside the certificate in `file`."""
+    for outcome in outcomes:
+        other = next((certificate for certificate in outcome.after if certificate.path != file), None)
+        if other is None or not confirmed.get(outcome):
+            continue
+        if confirmed[outcome] != other.algorithm:
+            return f"\n    Browsers get this certificate. Clients that support only {other.algorithm} get {other.path}."
+        return (
+            f"\n    Browsers get the {other.algorithm} certificate {other.path} instead. To replace that certificate, "
+            "get a new install command, and end it with `sudo sh -s -- --replace`."
+        )
+    return ""
 
 
 def _is_missing_over_ipv6(outcomes: Sequence[NameOutcome], file: Path) -> bool:

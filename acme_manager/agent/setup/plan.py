@@ -28,7 +28,12 @@ from acme_manager.agent.setup.reload_hooks import build_reload_hook, find_reload
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, get_qualified_name
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
-from acme_manager.agent.setup.web_servers.key_types import NewCertificate, format_key_algorithm_notes, get_key_algorithm
+from acme_manager.agent.setup.web_servers.key_types import (
+    NewCertificate,
+    SiteCertificate,
+    format_key_algorithm_notes,
+    get_key_algorithm,
+)
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
 from acme_manager.agent.web_config.model import WebConfigUnreadable
@@ -66,6 +71,11 @@ class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
         """Whether any site will use the certificate."""
         return self.certificate.file in self.change.served_files
 
+    @property
+    def retained_certificates(self) -> Sequence[SiteCertificate]:
+        """The certificates of the other key type that stay beside the new certificate."""
+        return [certificate for certificate in dict.fromkeys(self.change.previous) if certificate.is_retained]
+
 
 class AgentConfigs(msgspec.Struct, frozen=True, kw_only=True):
     """The text of the agent's configuration until the web server is reconfigured, after a rollback, and afterwards."""
@@ -81,6 +91,7 @@ def plan_host_setup(
     host: HostEnroller,
     *,
     replaces_exact: bool,
+    replaces_other_key_type: bool = False,
     earlier: Sequence[HostSetupPlan] = (),
     dropped_names: Collection[str] = (),
 ) -> HostSetupPlan:
@@ -101,6 +112,7 @@ def plan_host_setup(
         now=SystemClock().now(),
         installed_files=enrolled.files,
         replaces_exact=replaces_exact,
+        replaces_other_key_type=replaces_other_key_type,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=dropped_names,
     )

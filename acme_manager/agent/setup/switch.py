@@ -36,12 +36,20 @@ def switch_sites(
                 new_files=[plan.certificate.file for plan in server_plans],
             )
             results.append(transactions.enter_context(transaction.begin()))
-        confirmed = {(outcome.name, outcome.address) for result in results for outcome in result.confirmed}
-        outcomes = (outcome for plan in plans for outcome in plan.change.outcomes)
+        key_types_by_place = {
+            (outcome.name, outcome.address): key_type
+            for result in results
+            for outcome, key_type in result.confirmed.items()
+        }
+        confirmed = {}
+        for outcome in (outcome for plan in plans for outcome in plan.change.outcomes):
+            place = (outcome.name, outcome.address)
+            if place in key_types_by_place:
+                confirmed[outcome] = key_types_by_place[place]
         yield ComparisonResult(
             differences=[text for result in results for text in result.differences],
             not_compared=[text for result in results for text in result.not_compared],
-            confirmed={outcome for outcome in outcomes if (outcome.name, outcome.address) in confirmed},
+            confirmed=confirmed,
         )
 
 

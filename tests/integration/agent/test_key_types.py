@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ssl
 
+import attrs
 import pytest
 
+from acme_manager.agent.setup.transaction.visits import visit_tls_site
 from acme_manager.agent.setup.web_servers.change import WebServerRefused
+from acme_manager.common.tls_probe.target import ProbeTarget
 from tests.integration.agent.web_server import KINDS, NAME, WebServer
 from tests.support.self_signed import write_certificate
 
@@ -31,11 +34,25 @@ async def test_each_install_command_replaces_only_the_certificate_of_its_key_typ
     assert await server.served() == (rsa_der, ecdsa_der)
 
 
-async def test_second_key_type_is_added_beside_a_managed_certificate(server):
-    (rsa, rsa_der), (ecdsa, ecdsa_der) = certificate(server, "agent/a", "RSA"), certificate(server, "agent/b", "ECDSA")
-    server.configure(rsa)
-    server.install(ecdsa, "ECDSA")
-    assert await server.served() == (rsa_der, ecdsa_der)
+@pytest.mark.parametrize(("old_algorithm", "new_algorithm"), [("RSA", "ECDSA"), ("ECDSA", "RSA")])
+async def test_second_key_type_stays_beside_a_managed_certificate_until_it_is_replaced(
+    server, old_algorithm, new_algorithm
+):
+    old, old_der = certificate(server, "agent/a", old_algorithm)
+    new, new_der = certificate(server, "agent/b", new_algorithm)
+    certificates = {old_algorithm: old_der, new_algorithm: new_der}
+    server.configure(old)
+    server.install(new, new_algorithm)
+    async with server.running():
+        for algorithm, served in certificates.items():
+            assert server.fetch_certificate(NAME, f"a{algorithm}") == served
+        visit = await visit_tls_site(ProbeTarget(host="127.0.0.1", port=server.port), NAME, certificates)
+        assert server.fetch_certificate(NAME) == certificates[visit.browser_key_type]
+
+    server.apply(attrs.evolve(server.describe(new, new_algorithm), replaces_exact=True, replaces_other_key_type=True))
+    async with server.running():
+        assert server.fetch_certificate(NAME) == new_der
+        assert server.fetch_certificate(NAME, f"a{old_algorithm}") is None
 
 
 @pytest.mark.parametrize("beside_another", [False, True])

@@ -105,7 +105,7 @@ def _require_all_sites(plan: HostSetupPlan, *, is_replacement: bool) -> None:
         return
     working_names = {outcome.name for outcome in plan.change.outcomes if outcome.was_covered and outcome.has_own_site}
     needs_all_names = not (is_replacement and plan.reloads_web_server)
-    for result in list_name_results(plan, confirmed=()):
+    for result in list_name_results(plan, confirmed={}):
         if result.reason and (needs_all_names or result.name in working_names):
             raise Conflict(f"{plan.server.kind.name} can't be configured for {result.name}: {result.reason}")
     if not plan.reloads_web_server:

@@ -43,12 +43,15 @@ _REQUESTABLE_NAME = re.compile(r"(?:\*\.)?[\w.:-]*", re.ASCII)
 
 @attrs.frozen(kw_only=True)
 class ComparisonResult:
-    """What a change has done, as messages for the user. `confirmed` has the places that serve a new certificate."""
+    """What a change has done, as messages for the user.
+
+    `confirmed` has the places that serve a new certificate, each with its `Visit.browser_key_type`.
+    """
 
     losses: Sequence[str] = ()
     differences: Sequence[str] = ()
     not_compared: Sequence[str] = ()
-    confirmed: Collection[NameOutcome] = ()
+    confirmed: Mapping[NameOutcome, str] = attrs.field(factory=dict)
 
 
 def read_configured_leaves(outcomes: Iterable[NameOutcome]) -> Mapping[Path, LeafCertificate]:
@@ -123,9 +126,9 @@ class SiteComparison:
             ),
             not_compared=_group_messages((outcome, self._explain_gap(outcome, after)) for outcome in self._outcomes),
             confirmed={
-                outcome
-                for outcome in after
-                if any(leaf.fingerprint in after[outcome].fingerprints for leaf in self._installed.values())
+                outcome: visit.browser_key_type
+                for outcome, visit in after.items()
+                if any(leaf.fingerprint in visit.fingerprints for leaf in self._installed.values())
             },
         )
 

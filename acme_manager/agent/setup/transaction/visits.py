@@ -35,6 +35,7 @@ class Visit:
 
     leaves: dict[str, LeafCertificate] = attrs.field(factory=dict)
     errors: dict[str, str] = attrs.field(factory=dict)
+    browser_key_type: str = ""  # only if the name has certificates of both key types
     requests_client_certificate: bool = False
     status: int = 0  # 0: no HTTP response
     location: str = ""  # of a redirect, without the query, which may have secrets
@@ -83,6 +84,9 @@ async def visit_tls_site(target: ProbeTarget, name: str, expected_key_types: Col
             leaf = await fetch_tls12_certificate(target, name, key_type)
             if is_name_covered(leaf.names, name):  # and is not the default certificate of another site
                 visit.leaves[key_type] = leaf
+    if len(visit.list_key_types(name)) > 1:  # HAProxy chooses differently if a client offers only one TLS version
+        with suppress(TlsUnavailable, ProbeInconclusive, *UNREADABLE_X509):
+            visit.browser_key_type = (await fetch_served_certificate(target, name)).key_type
     return visit
 
 

@@ -62,7 +62,8 @@ class NewCertificate:
 
     `paths` are the certificate file and, if separate, the key file. `algorithm` is empty if unknown. `managed_folder`
     has the agent's certificates, and `installed_files` are the agent's files for this certificate in any format. With
-    `replaces_exact`, existing certificates for an exact name don't take precedence over a wildcard.
+    `replaces_exact`, existing certificates for an exact name don't take precedence over a wildcard. With
+    `replaces_other_key_type`, no certificate stays beside the new certificate.
     """
 
     names: Sequence[str]
@@ -72,6 +73,7 @@ class NewCertificate:
     now: datetime | None = None
     installed_files: Collection[Path] = ()
     replaces_exact: bool = False
+    replaces_other_key_type: bool = False
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
@@ -107,6 +109,7 @@ class NewCertificate:
         for certificate in certificates:
             stays = (
                 bool(self.algorithm)
+                and not self.replaces_other_key_type
                 and certificate.algorithm not in covered_algorithms
                 and all(certificate.match(name) == self.match(name) for name in names)
                 and (certificate.managed or serves_both)

@@ -11,7 +11,9 @@ class FakeComparison:
     losses = ()
 
     def __init__(self, outcomes, *_, new_files, **_options):
-        self.confirmed = {outcome for outcome in outcomes if any(map(outcome.gets_file, new_files))}
+        self.confirmed = {
+            outcome: outcome.after[0].algorithm for outcome in outcomes if any(map(outcome.gets_file, new_files))
+        }
 
     async def record_baseline(self):
         pass

@@ -1,0 +1,42 @@
+"""An install command for a site that has a certificate of the other key type."""
+
+from __future__ import annotations
+
+import pytest
+
+from acme_manager.agent.cli import setup_host
+from tests.unit.agent.cli.installing_host import InstallingHost
+
+
+@pytest.fixture(name="host")
+def fixture_host(tmp_path, monkeypatch, capsys):
+    host = InstallingHost(tmp_path, monkeypatch, capsys)
+    host.add_site("a.test")
+    assert host.install("a.test", name="first") == 0, host.output
+    return host
+
+
+def list_served(host):
+    return [name for name in ("first", "second") if f"{name}.fullchain.pem" in host.sites.read_text()]
+
+
+@pytest.mark.parametrize(("answer", "served"), [("", ["second"]), ("no", ["first", "second"])])
+def test_terminal_asks_and_proposes_the_replacement(host, monkeypatch, answer, served):
+    answers = iter([answer, "yes"])
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: True)
+    monkeypatch.setattr("builtins.input", lambda _: next(answers))
+    assert host.install("a.test", name="second", key_type="rsa2048", confirms=False) == 0, host.output
+    assert "Replace the ECDSA certificate?" in host.output
+    assert list_served(host) == served
+
+
+@pytest.mark.parametrize("has_terminal", [False, True])
+def test_unattended_command_keeps_both_until_it_gets_the_flag(host, monkeypatch, has_terminal):
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: has_terminal)
+    assert host.install("a.test", name="second", key_type="rsa2048") == 0, host.output
+    assert list_served(host) == ["first", "second"]
+    assert "Browsers get the ECDSA certificate" in host.output
+
+    assert host.install("a.test", "--replace", name="second", key_type="rsa2048") == 0, host.output
+    assert list_served(host) == ["second"]
+    assert "Browsers get" not in host.output
