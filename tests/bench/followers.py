@@ -21,12 +21,12 @@ import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.run.daemon import watch_server_for_changes
+from acme_manager.agent.run.report import HostReportSender
 from acme_manager.agent.server.client import ServerClient, open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.agent.server.report import HostReportSender
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import WakeupEvent

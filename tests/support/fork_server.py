@@ -235,7 +235,8 @@ def hide_machine_from_agent() -> None:
     Reading the open files of all processes of a parallel run takes a third of an install command's CPU time.
     """
     # Benchmarks need none of these modules.
-    from acme_manager.agent.verification import listeners, old_clients, service_config  # noqa: PLC0415
+    from acme_manager.agent.host import listeners, service_config  # noqa: PLC0415
+    from acme_manager.agent.verification import old_clients  # noqa: PLC0415
 
     list_all_process_ids = listeners._list_process_ids
 

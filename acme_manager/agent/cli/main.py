@@ -16,8 +16,8 @@ import structlog
 import trio
 
 from acme_manager.agent.cli.commands import AGENT
-from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.ineffective import find_ineffective_flags, warn_about_temporary_folder
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.destinations.program import find_broken_destination_programs, find_unverifiable_destinations
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run import daemon

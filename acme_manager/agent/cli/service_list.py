@@ -13,8 +13,8 @@ import msgspec
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
-from acme_manager.agent.config.outdated_hooks import describe_outdated_hook
 from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.config_file.outdated_hooks import describe_outdated_hook
 from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES, list_export_file_names
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.agent_files import AgentInstallation

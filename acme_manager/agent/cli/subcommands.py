@@ -30,9 +30,9 @@ from acme_manager.agent.cli.tables import (
     print_certificate_table,
     print_table_or_json,
 )
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
-from acme_manager.agent.config.removal import remove_config_entry
+from acme_manager.agent.config_file.load import load_agent_config
+from acme_manager.agent.config_file.removal import remove_config_entry
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.install import list_files_to_remove
@@ -40,16 +40,16 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks.command import run_hook_command
-from acme_manager.agent.hooks.runner import HookRunner
-from acme_manager.agent.hooks.trial import plan_hook_trial
 from acme_manager.agent.operations.access_release import HostAccess
+from acme_manager.agent.operations.hook_trial import plan_hook_trial
 from acme_manager.agent.run.apply.executor import PlanExecutor
+from acme_manager.agent.run.apply.hooks import HookRunner
 from acme_manager.agent.run.plan.deletions import format_retirement_advice
 from acme_manager.agent.run.plan.model import FailedServerQuery, PlannedStep, StepAction
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.matching import (
     certificate_identity,
     complete_install_entries,
@@ -265,7 +265,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
 
     async def report(self, names: Names) -> int:
         """Send the certificates in files to the server, or act as certspotter's hook."""
-        from acme_manager.agent.discovery.report_command import (
+        from acme_manager.agent.cli.report_command import (
             run_report_command,  # other commands don't need its imports
         )
 

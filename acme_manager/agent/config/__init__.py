@@ -1,1 +1,1 @@
-"""The agent's configuration file, `client-config.yml`: its model, loading and validation."""
+"""The values of the agent's configuration, and the services that they define. `config_file` reads the file."""

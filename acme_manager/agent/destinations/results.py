@@ -13,7 +13,7 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     Destination,
 )
-from acme_manager.agent.server.report import (
+from acme_manager.agent.run.report import (
     convert_probe_result_for_report,
     get_reported_host_name,
     sanitize_report_text,

@@ -69,9 +69,9 @@ from acme_manager.agent.files.retained_keys import (
     release_retained_key,
     retain_keys,
 )
+from acme_manager.agent.host.service_config import find_config_file_referencing
 from acme_manager.agent.run.plan.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import find_limiting_issuer_expiry, parse_leaf_certificate

@@ -1,1 +1,1 @@
-"""Runs the commands that the configuration names, such as the reload of a service. Start reading at `runner.py`."""
+"""Parses and runs the commands that the configuration names, such as the reload of a service."""

@@ -9,11 +9,11 @@ import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, InstallEntry
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.state.state_file import open_state_file

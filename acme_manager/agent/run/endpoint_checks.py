@@ -7,9 +7,9 @@ import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.common.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.endpoints.address_policy import AddressPolicy

@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from acme_manager.agent.config.load import (
+from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.config_file.load import (
     LoadedAgentConfig,
 )
-from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions

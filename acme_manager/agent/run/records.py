@@ -20,7 +20,7 @@ from acme_manager.agent.run.plan.model import (
     PlanInput,
 )
 from acme_manager.agent.run.prepared_run import PreparedRun
-from acme_manager.agent.server.report import (
+from acme_manager.agent.run.report import (
     get_reported_host_name,
 )
 from acme_manager.agent.state.matching import find_read_only_identities

@@ -20,15 +20,15 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
-from acme_manager.agent.config.load import (
+from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.config.services import ServiceChangeTracker
+from acme_manager.agent.config_file.load import (
     LastValidConfigCache,
     LoadedAgentConfig,
     load_agent_config,
     wait_until_file_settles,
 )
-from acme_manager.agent.config.model import AgentConfig, CommonSection
-from acme_manager.agent.config.run_lock import lock_config_for_run
-from acme_manager.agent.config.services import ServiceChangeTracker
+from acme_manager.agent.config_file.run_lock import lock_config_for_run
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.delivery import DestinationDeliveryPass
 from acme_manager.agent.destinations.program import file_changed_at
@@ -41,7 +41,6 @@ from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, Re
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.hooks.runner import HookRunner, revoke_replaced_versions
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.monitoring.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
@@ -50,6 +49,7 @@ from acme_manager.agent.relay.settings import SETTINGS_FILE
 from acme_manager.agent.resources import ReusableResource
 from acme_manager.agent.run.apply.deployment import DeploymentRequest, ServiceDeployer, ServiceOutcome
 from acme_manager.agent.run.apply.executor import PlanExecutor, PlannedStepResult
+from acme_manager.agent.run.apply.hooks import HookRunner, revoke_replaced_versions
 from acme_manager.agent.run.apply.model import OrderRetryState
 from acme_manager.agent.run.failed_requests import track_failed_requests
 from acme_manager.agent.run.inspection import (
@@ -73,6 +73,12 @@ from acme_manager.agent.run.records import (
     record_installed_certificates,
     record_problems_and_warnings,
 )
+from acme_manager.agent.run.report import (
+    HostReportSender,
+    add_manual_steps,
+    build_host_report,
+    get_reported_host_name,
+)
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
@@ -86,12 +92,6 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
-from acme_manager.agent.server.report import (
-    HostReportSender,
-    add_manual_steps,
-    build_host_report,
-    get_reported_host_name,
-)
 from acme_manager.agent.state.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file

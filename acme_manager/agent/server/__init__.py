@@ -1,1 +1,1 @@
-"""The agent's connection to the server: credentials, API requests and status reports."""
+"""The agent's connection to the server: credentials, API requests and event streams."""

@@ -15,6 +15,7 @@ import msgspec
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
+from acme_manager.agent.host.identity import read_machine_id
 from acme_manager.agent.resources import ReusableResource
 from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.server.connection import (
@@ -32,7 +33,6 @@ from acme_manager.agent.server.errors import (
     strip_secrets_from_url,
 )
 from acme_manager.agent.server.failover import FailoverClient
-from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.common.net.pool import ProxyAwareHttpTransport

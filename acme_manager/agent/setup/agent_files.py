@@ -18,8 +18,8 @@ import attrs
 import msgspec
 import yaml
 
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
 from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.service_permissions import ServicePermissions

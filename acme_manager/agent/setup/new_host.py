@@ -9,13 +9,13 @@ import httpx
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.host.listeners import find_tcp_listeners
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.setup.enrolled_entry import EnrolledEntry, choose_enrolled_entry
 from acme_manager.agent.verification.evidence import NO_EVIDENCE
 from acme_manager.agent.verification.evidence_store import EvidenceStore
-from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate

@@ -11,8 +11,8 @@ from shlex import quote
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.coverage import CoverageGap, GapKind
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import (
     TlsProbeResult,

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from acme_manager.agent.config.services import LocalService
-from acme_manager.agent.verification.listeners import TcpListener
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.old_clients import OldClientLeaf
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS

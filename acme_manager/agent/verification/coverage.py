@@ -9,9 +9,9 @@ from itertools import takewhile
 
 import msgspec
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.evidence import CertificateEvidence
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import (

@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
+from acme_manager.agent.host.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.state.local_deployments import START_GRACE_SECONDS
-from acme_manager.agent.verification.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result, select_worst_probe_result
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports

@@ -12,8 +12,8 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.sites import PortSites, SiteMatch
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import attrs
 
+from acme_manager.agent.host.service_config import is_autorenew_enabled, read_first_leaf
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.service_config import is_autorenew_enabled, read_first_leaf
 from acme_manager.agent.web_config.client_folders import (
     ACME_SH,
     CERTBOT,

@@ -10,8 +10,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import NO_NAME
 from acme_manager.common.tls_probe.handshake import is_unanswered_probe
 from acme_manager.common.tls_probe.judge import CertificateJudge

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import attrs
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.client_folders import find_client_references
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS

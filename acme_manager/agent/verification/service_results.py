@@ -10,12 +10,12 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.state.local_deployments import START_GRACE_SECONDS
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.attribution import assign_listeners
 from acme_manager.agent.verification.boot import Boot
 from acme_manager.agent.verification.evidence import CertificateEvidence, ServiceEvidence
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_probe_result
 from acme_manager.agent.verification.results import HookActivity, ServiceVerification

@@ -15,7 +15,17 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.server.report import get_reported_host_name
+from acme_manager.agent.host.listeners import (
+    CONTAINER_SEPARATOR,
+    LocalServiceId,
+    TcpListener,
+    find_tcp_listeners,
+    has_been_reloaded,
+)
+from acme_manager.agent.host.service_config import (
+    find_certificates_in_service_settings,
+)
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.coverage import (
     CoverageGap,
@@ -25,22 +35,12 @@ from acme_manager.agent.verification.coverage import (
 )
 from acme_manager.agent.verification.evidence import KnownPort, PortSurvey
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import (
-    CONTAINER_SEPARATOR,
-    LocalServiceId,
-    TcpListener,
-    find_tcp_listeners,
-    has_been_reloaded,
-)
 from acme_manager.agent.verification.lost_sites import find_config_of_port, find_sites_without_tls, select_served_names
 from acme_manager.agent.verification.name_lookup import omit_retired_names, require_names_at_resolved_addresses
 from acme_manager.agent.verification.observations import PortAnswers, ServedCertificateObservation
 from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
 from acme_manager.agent.verification.restart_risks import find_restart_risks
-from acme_manager.agent.verification.service_config import (
-    find_certificates_in_service_settings,
-)
 from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch, locate_sites
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from acme_manager.common.tls_probe.handshake import open_tcp_connection

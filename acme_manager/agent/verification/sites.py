@@ -13,7 +13,7 @@ from ipaddress import IPv4Network, ip_address
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.verification.listeners import TcpListener, list_local_addresses
+from acme_manager.agent.host.listeners import TcpListener, list_local_addresses
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,

@@ -24,6 +24,8 @@ from acme_manager.agent.config.model import AgentConfig, CommonSection, Configur
 from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.hooks.command import HookCommand, run_hook_command
+from acme_manager.agent.host.listeners import CertificateFileAccessMonitor, LocalServiceId
+from acme_manager.agent.host.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.trust.trust_store import load_trust_store
@@ -38,7 +40,6 @@ from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.old_clients import (
     OldClientLeaf,
@@ -54,7 +55,6 @@ from acme_manager.agent.verification.probe import (
     verify_served_certificate,
 )
 from acme_manager.agent.verification.results import DeploymentVerificationResult, HookActivity, ServiceVerification
-from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.verification.service_results import CertificateProbes
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.verification.listeners import TcpListener, find_main_process
+from acme_manager.agent.host.listeners import TcpListener, find_main_process
 from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES, read_apache_sites
 from acme_manager.agent.web_config.certificates import read_site_leaves
 from acme_manager.agent.web_config.files import ConfigFiles

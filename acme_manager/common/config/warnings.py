@@ -1,7 +1,7 @@
 """Configuration warnings: values that `--config-check` rejects, but with which a server starts, for compatibility.
 
 Each is a value that does not do what it seems to do. Other mistakes are errors: see schema.py and load.py. The agent's
-file has further warnings in agent/config/warnings.py, and the server's file in server_warnings.py.
+file has further warnings in agent/config_file/warnings.py, and the server's file in server_warnings.py.
 
 Files with secrets that every user of the host can read are reported, but never rejected.
 """

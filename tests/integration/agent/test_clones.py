@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from acme_manager.agent.hooks import runner
-from acme_manager.agent.run import inspection, records
-from acme_manager.agent.run import runner as runner_module
-from acme_manager.agent.server import report
+from acme_manager.agent.run import inspection, records, report, runner
+from acme_manager.agent.run.apply import hooks
 from tests.integration.site import open_site
 from tests.support.agent import agent_of
 
@@ -30,7 +28,7 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
             """Run the agent on the original or the clone, which have identical paths, and return its errors."""
             agent.folder.unlink(missing_ok=True)
             agent.folder.symlink_to(tmp_path / host)
-            for module in (runner, report, runner_module, records, inspection):
+            for module in (hooks, report, runner, records, inspection):
                 monkeypatch.setattr(module, "get_reported_host_name", lambda: host)
             agent.configure(*certificates, STAYS, revoke_on_delete=True, revoke_on_update=True)
             return "\n".join((await agent.once()).problems)

@@ -16,8 +16,8 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from httpx import URL
 
+from acme_manager.agent.host.listeners import find_tcp_listeners
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.certificates.keys import key_to_pem
 from tests.integration.agent.certbot_host import SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import TLS, Administrator, served_certificate, web_host
@@ -63,7 +63,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         host = await enter(web_host(tmp_path))
-        monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder)
+        monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder)
         records = {"example.test": [f"{name.partition('.')[0]} A {ADDRESS}" for name in NAMES]}
         dns = await enter(bind(tmp_path, {"example.test": "zonesub TXT"}, records=records))
         ca = await enter(pebble(tmp_path, dns=dns.at, http_port=80))

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.install import roll_back_to_previous_version
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from tests.support.mounts import MOUNTS

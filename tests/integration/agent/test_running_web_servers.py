@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
+from acme_manager.agent.host.listeners import find_tcp_listeners
 from acme_manager.agent.setup import new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.coverage import select_unserved_names
 from acme_manager.agent.verification.evidence import CertificateEvidence
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import Program, find_program, free_port
 from tests.support.self_signed import write_certificate

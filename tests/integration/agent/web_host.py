@@ -32,7 +32,7 @@ from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run import runner
 from acme_manager.agent.cli import subcommands
-from acme_manager.agent.verification import listeners
+from acme_manager.agent.host import listeners
 from acme_manager.common.tls_probe import sampling
 from acme_manager.domain.certificates import chain
 from tests.support.fork_server import hide_machine_from_agent

@@ -44,7 +44,7 @@ import cryptography.hazmat.backends.openssl, httpcore
 from acme_manager.agent.run import runner
 from acme_manager.agent.cli import subcommands
 from acme_manager.agent.cli import main, setup_host
-from acme_manager.agent.verification import service_config
+from acme_manager.agent.host import service_config
 
 assert main.__file__.startswith({source!r})
 # Searching all of the machine's /etc is slow, so the search covers only the folders of the web servers.

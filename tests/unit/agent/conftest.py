@@ -17,7 +17,7 @@ from tests.support.fork_server import NO_SERVICE_CONFIGS
 @pytest.fixture(autouse=True)
 def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the test machine's services and containers from the agent."""
-    monkeypatch.setattr("acme_manager.agent.config.warnings._find_mounted_versions", set)
+    monkeypatch.setattr("acme_manager.agent.config_file.warnings._find_mounted_versions", set)
     monkeypatch.setattr(services, "find_tcp_listeners", list)
     monkeypatch.setattr(survey, "detect_web_servers", dict)
     monkeypatch.setattr(certificate_delete, "_HOST_ROOT", NO_SERVICE_CONFIGS)

@@ -20,9 +20,9 @@ from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files import certificate_files
 from acme_manager.agent.files import install as installer
 from acme_manager.agent.files.layout import CertificatePaths
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -81,10 +81,10 @@ async def test_file_on_a_hanging_drive_blocks_nothing(host: Host, monkeypatch: p
     def read_from_hanging_drive(path: Path) -> None:
         path.read_bytes()  # opening a FIFO blocks too, but the real function skips a FIFO
 
-    monkeypatch.setattr("acme_manager.agent.verification.service_config.read_first_leaf", read_from_hanging_drive)
+    monkeypatch.setattr("acme_manager.agent.host.service_config.read_first_leaf", read_from_hanging_drive)
     (host.folder / "etc").mkdir()
     (host.folder / "etc/dovecot.conf").write_text(f"ssl_cert = <{away}\n")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder / "etc")
     monkeypatch.setattr("acme_manager.agent.verification.verifier._FILES_TIMEOUT_SECONDS", 0.1)
     host.configure(WWW)
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
@@ -159,7 +159,7 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     line = f"ssl_certificate {host.certificates}/{NAME}.crt;\n"
     for path in (available, copy, enabled.with_name(".www.swp")):  # the last one is an editor's
         path.write_text(f"server {{\n    {line}}}\n")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, STAYS)
     await host.run()
     host.configure(STAYS)
@@ -203,7 +203,7 @@ async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The certificate is no longer renewed, which matters if it is configured or used by a service."""
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder / "etc")
     host.configure(WWW, OTHER, backup=True)
     await host.run()
     puller = host.folder / "puller"

@@ -13,7 +13,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.agent.config.load import LastValidConfigCache, wait_until_file_settles
+from acme_manager.agent.config_file.load import LastValidConfigCache, wait_until_file_settles
 from acme_manager.agent.run.runner import EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.util.clock import SystemClock

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.agent.run.plan.model import StepAction
 from acme_manager.common.config.model import VaultConfig

@@ -12,9 +12,9 @@ from msgspec.structs import asdict
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
+from acme_manager.agent.host.service_config import SEARCH_TIMED_OUT
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.matching import certificate_identity
-from acme_manager.agent.verification.service_config import SEARCH_TIMED_OUT
 from acme_manager.common.errors import ConfigInvalid, InputRejected
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step
 from tests.unit.agent.harness import Host, host

@@ -11,7 +11,7 @@ import pytest
 
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.certificate_files import CertificateFiles
-from acme_manager.agent.hooks import runner
+from acme_manager.agent.run.apply import hooks
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.domain.certificates.chain import PemBundle
@@ -95,7 +95,7 @@ async def test_services_reload_after_another_host_rolls_back(
 ) -> None:
     await run_host("a", rollback=True)
     await run_host("b")
-    command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), runner.roll_back_certificate
+    command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.roll_back_certificate
 
     async def after_the_other(identity: str, context: RunContext) -> PemBundle | None:
         assert await run_host("a") == (OK, "a")
@@ -103,7 +103,7 @@ async def test_services_reload_after_another_host_rolls_back(
         return await go_back(identity, context)
 
     host.server.renew_by_itself(NAME)
-    monkeypatch.setattr(runner, "roll_back_certificate", after_the_other)
+    monkeypatch.setattr(hooks, "roll_back_certificate", after_the_other)
     assert (await run_host("b", then=command, rollback=True))[0] == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
     assert [await run_host("a"), await run_host("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]

@@ -14,7 +14,7 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.common.config.dotenv import parse_dotenv
 from acme_manager.domain.access.token import encode_bearer_token
 from config.ansible.plugins.filter import settings

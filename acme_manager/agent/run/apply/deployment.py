@@ -24,8 +24,8 @@ from acme_manager.agent.files.export_folder import (
     write_trust_export,
 )
 from acme_manager.agent.files.install import InstallRefused, validate_key_and_chain
-from acme_manager.agent.hooks.runner import HookRunner
 from acme_manager.agent.monitoring.manual_steps import build_certificate_step
+from acme_manager.agent.run.apply.hooks import HookRunner
 from acme_manager.agent.run.prepared_run import PreparedRun
 from acme_manager.agent.state.local_deployments import (
     LocalDeployments,

@@ -16,7 +16,7 @@ from acme_manager.agent.files.formats import (
     build_base64_csr,
     key_matches_certificate,
 )
-from acme_manager.agent.hooks.runner import try_defer_revocation
+from acme_manager.agent.run.apply.hooks import try_defer_revocation
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.keys import PrivateKeyProvider
 from acme_manager.agent.run.apply.model import OrderRetryState, PlannedStepFailed, require_configured_certificate

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from acme_manager.agent.verification.service_config import is_system_trust_store, read_small_file_or_empty
+from acme_manager.agent.host.service_config import is_system_trust_store, read_small_file_or_empty
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, is_ca_certificate

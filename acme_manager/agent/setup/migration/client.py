@@ -9,10 +9,10 @@ from http import HTTPStatus
 import attrs
 import trio
 
+from acme_manager.agent.host.identity import read_machine_id
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.server.machine import read_machine_id
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
 from acme_manager.domain.hosts.migration import (

@@ -16,7 +16,7 @@ import trio
 import yaml
 
 from acme_manager.agent.cli import main, setup_host, setup_undo
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.server.errors import ServerRejectedRequest

@@ -15,7 +15,7 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.cli import setup_host, setup_web_server
-from acme_manager.agent.config.removal import remove_config_entry
+from acme_manager.agent.config_file.removal import remove_config_entry
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput

@@ -13,9 +13,9 @@ import pytest
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.setup.inventory import served
 from acme_manager.agent.verification import services
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from tests.support.tls import authority
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.cli.tables import build_status_row, print_certificate_table
 from acme_manager.agent.files.formats import generate_private_key_pem
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -86,7 +86,7 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
     host: Host, monkeypatch, capsys, command: str, failed_step: str, advice: str
 ):
     run_command = AsyncMock(return_value="")
-    monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)
+    monkeypatch.setattr("acme_manager.agent.run.apply.hooks.run_hook_command", run_command)
     host.configure(WWW, cmd_enabled=True, post_cmd_run=command)
     await host.run()
     serve_installed_version(host, monkeypatch)

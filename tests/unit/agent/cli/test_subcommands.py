@@ -76,7 +76,7 @@ async def test_status_shows_the_last_run_and_a_stopped_timer(
 async def test_files_stay_until_the_service_config_references_the_replacement(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder / "etc")
     settings = host.folder / "etc/haproxy.cfg"
     settings.parent.mkdir()
     settings.write_text(f"bind :443 ssl crt {host.certificates}/{NAME}.crt\n")
@@ -98,7 +98,7 @@ async def test_files_stay_until_the_service_config_references_the_replacement(
 async def test_files_referenced_by_a_service_are_renewed_even_if_unconfigured(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", host.folder / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", host.folder / "etc")
     settings = host.folder / "etc/nginx.conf"
     chain, combined = (host.certificates / f"{NAME}{ending}" for ending in (".ca.crt", ".combined.pem"))
     settings.parent.mkdir()

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
-from acme_manager.agent.config.load import LastValidConfigCache
+from acme_manager.agent.config_file.load import LastValidConfigCache
 from acme_manager.agent.destinations import scheduling
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.common.errors import NotFound

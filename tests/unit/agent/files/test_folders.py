@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.files.helpers import add_acl_entry
 from tests.unit.agent.files.shared_folder import open_folder

@@ -47,7 +47,7 @@ def test_public_paths_point_to_the_newest_version_with_its_modes(tmp_path: Path)
 
 
 def test_old_version_referenced_by_a_service_config_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path / "etc")
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", tmp_path / "etc")
     at, settings = paths(tmp_path), tmp_path / "etc/nginx.conf"
     install_files(at, "one")
     key = at.key.resolve()

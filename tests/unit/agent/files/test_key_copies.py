@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.permissions import apply_file_permissions, read_file_permissions, remove_acl
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.harness import host

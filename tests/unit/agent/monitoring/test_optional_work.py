@@ -10,11 +10,11 @@ import structlog
 import trio
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.host.listeners import CertificateFileAccessMonitor
+from acme_manager.agent.host.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.run import runner as runner_module
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor
-from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.unit.agent.harness import Host, Server, host
 
 __all__ = ["host"]

@@ -20,8 +20,8 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.certificate_files import inspect_certificate_files
 from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_certificate, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.layout import get_certificate_paths

@@ -105,7 +105,7 @@ async def test_reload_forces_a_retry_once_a_server_responds(
 @pytest.mark.exhaustive
 async def test_edit_ends_the_backoff_of_one_service_and_a_signal_that_of_all(host: Host, monkeypatch) -> None:
     run_command = AsyncMock(return_value="'docker' exited with code 1")
-    monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)
+    monkeypatch.setattr("acme_manager.agent.run.apply.hooks.run_hook_command", run_command)
     agent = agent_of(host)
 
     async def list_restarts(container: str) -> list[str]:

@@ -11,10 +11,10 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from acme_manager.agent.config.run_lock import lock_config_for_run
+from acme_manager.agent.config_file.run_lock import lock_config_for_run
 from acme_manager.agent.files.layout import STATE_FILE_NAME
-from acme_manager.agent.hooks import runner
 from acme_manager.agent.hooks.command import run_hook_command
+from acme_manager.agent.run.apply import hooks as hooks_module
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.verification import verifier
 from acme_manager.agent.verification.boot import Boot, read_current_boot
@@ -87,7 +87,7 @@ async def test_hook_that_timed_out_is_not_repeated_once_it_has_worked(host: Host
 
     async with deploy(host) as services:
         services["mail"].set_hook_behavior(behavior)
-        monkeypatch.setattr(runner, "run_hook_command", run_and_time_out)
+        monkeypatch.setattr(hooks_module, "run_hook_command", run_and_time_out)
         host.server.renew_by_itself("www")
         assert (await host.run()).exit_code == exit_code
         await run_after(host, 9)
@@ -102,7 +102,7 @@ async def test_hook_that_timed_out_is_not_repeated_once_it_has_worked(host: Host
 )
 async def test_only_our_restart_hooks_back_off_after_an_error(host: Host, monkeypatch, hook: str, attempts: int):
     run_command = AsyncMock(return_value="'program' exited with code 1")
-    monkeypatch.setattr(runner, "run_hook_command", run_command)
+    monkeypatch.setattr(hooks_module, "run_hook_command", run_command)
     configure_hooks(host, hook)
     for _ in range(6):
         exit_code, status = await run_after(host, 4)
@@ -113,7 +113,7 @@ async def test_only_our_restart_hooks_back_off_after_an_error(host: Host, monkey
 
 async def test_identical_hooks_run_once_and_exports_come_last(host: Host, monkeypatch) -> None:
     run_command = AsyncMock(return_value="")
-    monkeypatch.setattr(runner, "run_hook_command", run_command)
+    monkeypatch.setattr(hooks_module, "run_hook_command", run_command)
     hooks = ["export", "export", "own", "common"]
     exports = [{"folder": f"{host.folder}/{index}", "post_cmd_run": hook} for index, hook in enumerate(hooks)]
     host.configure({**WWW, "post_cmd_run": "own", "exports": exports}, cmd_enabled=True, post_cmd_run="common")

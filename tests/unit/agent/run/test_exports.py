@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_pkcs12
 
-from acme_manager.agent.hooks.trial import plan_hook_trial
+from acme_manager.agent.operations.hook_trial import plan_hook_trial
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.common.errors import ConfigInvalid
 from tests.unit.agent.harness import Host, host

@@ -13,6 +13,8 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from acme_manager.agent.host import service_config
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.setup import old_clients
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
@@ -20,8 +22,6 @@ from acme_manager.agent.setup.inventory import old_files, references, renewals, 
 from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
 from acme_manager.agent.setup.web_servers import apache, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
-from acme_manager.agent.verification import service_config
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.hosts.migration import CurrentCa
 from tests.support.self_signed import write_certificate

@@ -9,8 +9,8 @@ import attrs
 import pytest
 
 from acme_manager.agent.config.destination_checks import describe_missing_variables
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import Destination
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.remote import authentication

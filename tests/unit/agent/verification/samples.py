@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from acme_manager.agent.verification.listeners import LocalServiceId
+from acme_manager.agent.host.listeners import LocalServiceId
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 
 NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")

@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.trust import trust_store
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.probe import verify_served_certificate
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe.leaf import LeafCertificate

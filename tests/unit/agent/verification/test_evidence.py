@@ -15,10 +15,10 @@ import trio
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.verification import services, verifier
 from acme_manager.agent.verification.boot import Boot
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -418,7 +418,7 @@ async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answ
 )
 async def test_outdated_port_repeats_only_its_own_hook(machine: Machine, monkeypatch, settings, repeated_hooks) -> None:
     run_command = AsyncMock(return_value="")
-    monkeypatch.setattr("acme_manager.agent.hooks.runner.run_hook_command", run_command)
+    monkeypatch.setattr("acme_manager.agent.run.apply.hooks.run_hook_command", run_command)
     machine.web_program = "nginx"
     await machine.start_services()
     entry = {**WWW, "post_cmd_run": "systemctl reload nginx"}

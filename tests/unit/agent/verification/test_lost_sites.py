@@ -11,8 +11,8 @@ import pytest
 
 from acme_manager.agent.cli import setup_undo
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import evidence_store, services, verifier, web_servers
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.common.tls_probe import sampling

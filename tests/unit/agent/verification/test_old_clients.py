@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.agent.verification import old_clients, service_config, services, verifier
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.host import service_config
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.verification import old_clients, services, verifier
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host

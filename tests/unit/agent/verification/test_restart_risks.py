@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import web_servers
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.restart_risks import find_restart_risks
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.domain.hosts.facts import ManualStepCode

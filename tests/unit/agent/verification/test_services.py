@@ -11,9 +11,9 @@ import pytest
 from cryptography import x509
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
+from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification import services, sites
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.coverage import GapKind, find_gaps_in_configurations
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
-from acme_manager.agent.verification.listeners import TcpListener
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.apache import read_apache_sites

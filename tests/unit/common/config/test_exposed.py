@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 import yaml
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.load import ConfigSources
 from acme_manager.common.config.warnings import find_world_readable_secret_files, has_secrets

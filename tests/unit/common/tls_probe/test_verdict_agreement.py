@@ -16,8 +16,8 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.agent.destinations import delivery
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import services, verifier
-from acme_manager.agent.verification.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.judge import CertificateJudge

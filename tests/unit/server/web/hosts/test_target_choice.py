@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.agent.config.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import (

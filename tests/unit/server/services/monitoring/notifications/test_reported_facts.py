@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
-from acme_manager.agent.server.report import add_manual_steps
+from acme_manager.agent.run.report import add_manual_steps
 from acme_manager.domain.alerts.silence import compute_subject_digest, record_levels
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts import legacy_reports

@@ -15,7 +15,7 @@ from itertools import filterfalse, islice
 from pathlib import Path
 from threading import Thread
 
-from acme_manager.agent.verification.listeners import TcpListener, read_process_file
+from acme_manager.agent.host.listeners import TcpListener, read_process_file
 from acme_manager.agent.web_config.client_folders import is_in_client_folder
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.files import get_file_fingerprints

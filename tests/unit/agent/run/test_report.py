@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from acme_manager import __version__
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.run.plan.model import FailedServerQuery, FileState, InstalledFilesState, PlanInput
-from acme_manager.agent.server.client import ServerClient
-from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.server.report import (
+from acme_manager.agent.run.report import (
     HostReportSender,
     build_host_report,
     get_reported_host_name,
     sanitize_report_text,
 )
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.certificates.certificate import Certificate
@@ -114,7 +114,7 @@ def test_reported_host_name_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_report_is_sent_on_change_and_hourly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("acme_manager.agent.server.report.read_machine_id", lambda: "0123456789abcdef")
+    monkeypatch.setattr("acme_manager.agent.run.report.read_machine_id", lambda: "0123456789abcdef")
     server, reporter = Server(), HostReportSender()
     report = told.AgentHostReport(
         host="a",

@@ -11,8 +11,8 @@ import structlog
 import trio
 import trio.testing
 
-from acme_manager.agent.verification import listeners, service_config
-from acme_manager.agent.verification.listeners import CertificateFileAccessMonitor, LocalServiceId
+from acme_manager.agent.host import listeners, service_config
+from acme_manager.agent.host.listeners import CertificateFileAccessMonitor, LocalServiceId
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 

@@ -15,10 +15,10 @@ import structlog
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import KeyRenewal
+from acme_manager.agent.host.identity import read_machine_id
 from acme_manager.agent.run.plan.model import CertificatePlanInput, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.machine import read_machine_id
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import ServiceVerification
@@ -31,7 +31,7 @@ from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
 from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds
 
-_log = structlog.get_logger(__name__)
+_log = structlog.get_logger("agent.server.report")  # the released `caller` of these messages
 _TRUNCATION_MARK = " [truncated]"
 
 _DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0

@@ -10,9 +10,9 @@ from threading import Event
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from acme_manager.agent.host import service_config
+from acme_manager.agent.host.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.setup.inventory.certbot import set_autorenew
-from acme_manager.agent.verification import service_config
-from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
@@ -32,7 +32,7 @@ def test_only_unmanaged_certificates_are_found_in_service_configs(
         f"ssl_certificate {ours}/shop.pem;\n"
     )
     (etc / "blob").write_text("/aB+9" * 200_000)  # a long line, as of minified JSON, holds nothing up
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", etc)
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", etc)
     began = time.process_time()
     assert [*UnmanagedCertificateScanner().scan_config_files(ours)] == [str(etc / "www.pem")]
     assert time.process_time() - began < 5
@@ -85,7 +85,7 @@ def test_an_odd_certificate_hides_no_other(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "odd.cer").write_bytes(octets.replace(bytes.fromhex(old), bytes.fromhex(new)))
     (tmp_path / "www.pem").write_text(pem(make_certificate("www", "www")))
     (tmp_path / "site.conf").write_text(f"{tmp_path}/odd.cer {tmp_path}/www.pem")
-    monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path)
+    monkeypatch.setattr("acme_manager.agent.host.service_config._CONFIG_ROOT", tmp_path)
     assert len(UnmanagedCertificateScanner().scan_config_files(None)) == 2
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from acme_manager.agent.server.machine import read_machine_id
+from acme_manager.agent.host.identity import read_machine_id
 from acme_manager.domain.hosts.machine_id import is_same_machine, validate_machine_id
 
 SYSTEM_ID = "0123456789abcdef0123456789abcdef"

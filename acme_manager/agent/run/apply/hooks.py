@@ -22,9 +22,9 @@ from acme_manager.agent.hooks.command import HookCommand, run_hook_command
 from acme_manager.agent.hooks.reload_advice import describe_failed_reload
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
 from acme_manager.agent.run.plan.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
+from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.local_deployments import (
     LocalDeployments,
     LocalDeploymentState,
@@ -42,7 +42,7 @@ from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 from acme_manager.domain.targets.restart_hooks import is_restart_hook
 
-_log = structlog.get_logger(__name__)
+_log = structlog.get_logger("agent.hooks.runner")  # the released `caller` of these messages
 _SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})
 _TIMEOUT_ADVICE = "If the service needs more time, increase post_cmd_timeout in 'common'"
 

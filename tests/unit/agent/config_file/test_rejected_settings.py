@@ -12,8 +12,8 @@ import yaml
 from structlog.testing import capture_logs
 
 from acme_manager.agent.cli.main import main
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from tests.unit.agent.harness import Host, host

@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.formats import key_matches_csr
-from acme_manager.agent.hooks.runner import HookRunner
+from acme_manager.agent.run.apply.hooks import HookRunner
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.plan.model import StepAction
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE

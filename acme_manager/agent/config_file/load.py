@@ -23,7 +23,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.ineffective import find_ineffective_settings
 from acme_manager.agent.config.model import (
     MODE_SETTINGS,
     OWNERSHIP_SETTINGS,
@@ -37,9 +36,10 @@ from acme_manager.agent.config.model import (
     TrustExport,
     parse_unquoted_file_mode,
 )
-from acme_manager.agent.config.open_keys import warn_about_world_readable_keys
-from acme_manager.agent.config.outdated_hooks import find_outdated_hooks
-from acme_manager.agent.config.warnings import (
+from acme_manager.agent.config_file.ineffective import find_ineffective_settings
+from acme_manager.agent.config_file.open_keys import warn_about_world_readable_keys
+from acme_manager.agent.config_file.outdated_hooks import find_outdated_hooks
+from acme_manager.agent.config_file.warnings import (
     EXTENSION_SETTINGS,
     find_destination_conflicts,
     find_local_config_warnings,
@@ -82,7 +82,7 @@ _DOMAIN_NAME_KEYS = ("domain", "san")  # characters pasted around a name are str
 _TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "trust_exports", "storage")
 _SECTION_CLASSES = {"common": CommonSection, "certificate": ConfiguredCertificate, "destinations": Destination}
 _MAX_MODE = 0o777  # earlier releases accepted every number up to this one as a mode
-_log = structlog.get_logger(__name__)
+_log = structlog.get_logger("agent.config.load")  # the released `caller` of these messages
 _SETTLE_SECONDS = 10.0  # a file that is unchanged for this long counts as completely written
 _RECENT_CHANGE_SECONDS = 3600.0  # an invalid file that changed this recently prevents a start
 

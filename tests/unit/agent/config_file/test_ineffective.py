@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from acme_manager.agent.cli.main import main
-from acme_manager.agent.config.ineffective import find_ineffective_flags, warn_about_temporary_folder
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.config_file.ineffective import find_ineffective_flags, warn_about_temporary_folder
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.flags import AgentFlags
 from tests.unit.agent.harness import host
 

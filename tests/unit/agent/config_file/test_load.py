@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from acme_manager.agent.config.load import load_agent_config
 from acme_manager.agent.config.model import AgentConfig, CertificateFileFormat, CommonSection, KeyRenewal
+from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.common.errors import ConfigInvalid
 
 GOS = """
