@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import (
+    DEFAULT_KEY_TYPE,
     AgentConfig,
     CertificateFileFormat,
     CommonSection,
     ConfiguredCertificate,
     KeyRenewal,
 )
-from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.run.plan.model import (
     FailedServerQuery,
     FileState,

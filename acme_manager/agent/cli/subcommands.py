@@ -40,13 +40,13 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks.command import run_hook_command
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.operations.hook_trial import plan_hook_trial
 from acme_manager.agent.run.apply.executor import PlanExecutor
 from acme_manager.agent.run.apply.hooks import HookRunner
 from acme_manager.agent.run.plan.deletions import format_retirement_advice
 from acme_manager.agent.run.plan.model import FailedServerQuery, PlannedStep, StepAction
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest

@@ -54,6 +54,8 @@ _MODES_WRITTEN_AS_DECIMAL = {
 }  # fmt: skip
 """YAML writers turn 0640 into the number 416. None of these numbers is a mode that people write."""
 
+DEFAULT_KEY_TYPE = "ec256"  # of an entry without `key_type`
+
 
 class ListedCertificate(Certificate, frozen=True, kw_only=True):
     """A certificate in the server's list.

@@ -46,9 +46,9 @@ from acme_manager.agent.destinations.targets import (
     record_program_state,
 )
 from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
-from acme_manager.agent.run.plan.diff import has_server_version_regressed
 from acme_manager.agent.server.client import build_request_from_config
 from acme_manager.agent.state.local_deployments import DEPLOYMENT_BACKOFF
+from acme_manager.agent.state.matching import has_server_version_regressed
 from acme_manager.agent.state.model import (
     DeliveryFailureCause,
     DeliveryStage,

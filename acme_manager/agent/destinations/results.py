@@ -13,11 +13,7 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     Destination,
 )
-from acme_manager.agent.run.report import (
-    convert_probe_result_for_report,
-    get_reported_host_name,
-    sanitize_report_text,
-)
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.state.model import (
     UNVERIFIED_DELIVERY_MESSAGE,
     DeliveryStage,
@@ -26,8 +22,10 @@ from acme_manager.agent.state.model import (
 from acme_manager.agent.verification.probe import (
     TlsProbeResult,
 )
+from acme_manager.agent.verification.results import convert_probe_result_for_report
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report
+from acme_manager.domain.hosts.host_report import sanitize_report_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_unix_seconds
 

@@ -12,8 +12,8 @@ import attrs
 import trio
 
 from acme_manager.agent.flags import PASSWORD_HINT
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.operations.adopt import list_files_recursively
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.common.errors import InvalidRequest

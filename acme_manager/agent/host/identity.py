@@ -1,11 +1,15 @@
-"""Reads the identifier by which the server recognizes this machine after a rename, and tells it from a clone."""
+"""Reads this host's name, and the machine ID by which the server recognizes a renamed host and a clone."""
 
 from __future__ import annotations
 
+import re
+import socket
 import uuid
 from pathlib import Path
 
 from acme_manager.domain.hosts.machine_id import derive_machine_id
+
+_INVALID_HOST_NAME_CHARACTER = re.compile(r"[^A-Za-z0-9._:-]")
 
 
 def read_machine_id(root: Path = Path("/")) -> str:
@@ -19,3 +23,8 @@ def _read_uuid(file: Path) -> str:
         return uuid.UUID(file.read_text().strip()).hex
     except (OSError, ValueError):  # in an image, the machine ID is empty or "uninitialized"
         return ""
+
+
+def get_reported_host_name() -> str:
+    """Return this host's name, with only the characters that a report may contain."""
+    return _INVALID_HOST_NAME_CHARACTER.sub("-", socket.gethostname())[:253] or "localhost"

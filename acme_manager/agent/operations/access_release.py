@@ -9,7 +9,7 @@ import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, InstallEntry
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings

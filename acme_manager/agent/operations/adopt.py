@@ -24,13 +24,18 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, get_certificate_names
+from acme_manager.agent.config.model import (
+    DEFAULT_KEY_TYPE,
+    AgentConfig,
+    CommonSection,
+    ConfiguredCertificate,
+    get_certificate_names,
+)
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.files.formats import detect_key_type, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, get_certificate_paths
 from acme_manager.agent.flags import PASSWORD_HINT
-from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.run.plan.model import FailedServerQuery
 from acme_manager.agent.run.runner import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord

@@ -6,8 +6,8 @@ import httpx
 import trio
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.common.tls_probe.endpoint import MAX_CONCURRENT_PROBES, EndpointProber

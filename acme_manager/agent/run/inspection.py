@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from acme_manager.agent.config_file.load import LoadedAgentConfig, load_agent_config
 from acme_manager.agent.config_file.warnings import find_stale_container_mounts
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.files.certificate_files import inspect_certificate_files
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.host.service_config import SEARCH_TIMED_OUT, find_config_file_referencing
 from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_optional_task
 from acme_manager.agent.run.apply.hooks import explain_unusable_rollback_target
+from acme_manager.agent.run.installed_files import inspect_certificate_files
 from acme_manager.agent.run.plan.model import (
     FailedServerQuery,
     InstalledFilesState,
@@ -35,7 +36,7 @@ from acme_manager.agent.run.plan.safety_checks import (
     may_affect_other_hosts,
     would_reinstall_rolled_back_version,
 )
-from acme_manager.agent.run.report import get_reported_host_name, list_other_hosts_using_certificate
+from acme_manager.agent.server.client import list_other_hosts_using_certificate
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import ConfigListing
 from acme_manager.agent.verification.probe import verify_served_certificate

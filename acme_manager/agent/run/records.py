@@ -10,6 +10,7 @@ import attrs
 
 from acme_manager.agent.config.model import InstallEntry
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.run.inspection import (
     absolute_config_path,
@@ -20,9 +21,6 @@ from acme_manager.agent.run.plan.model import (
     PlanInput,
 )
 from acme_manager.agent.run.prepared_run import PreparedRun
-from acme_manager.agent.run.report import (
-    get_reported_host_name,
-)
 from acme_manager.agent.state.matching import find_read_only_identities
 from acme_manager.agent.state.model import AgentState, ConfigListing
 from acme_manager.agent.verification.results import DeploymentVerificationResult

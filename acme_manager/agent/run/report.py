@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import socket
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -15,45 +13,27 @@ import structlog
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import KeyRenewal
-from acme_manager.agent.host.identity import read_machine_id
+from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.run.plan.model import CertificatePlanInput, PlanInput
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
-from acme_manager.agent.verification.results import ServiceVerification
+from acme_manager.agent.verification.results import ServiceVerification, convert_probe_result_for_report
 from acme_manager.common.errors import AcmeManagerError
-from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
-from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
+from acme_manager.domain.hosts.facts import ManualStep
+from acme_manager.domain.hosts.host_report import sanitize_report_text
 from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
-from acme_manager.domain.times import format_rfc3339, format_unix_seconds
+from acme_manager.domain.times import format_unix_seconds
 
 _log = structlog.get_logger("agent.server.report")  # the released `caller` of these messages
-_TRUNCATION_MARK = " [truncated]"
 
 _DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0
 _REPORT_INTERVAL_SECONDS = 3600.0  # the server counts a host as offline after a week without a report
 _MAX_BYTES_WITH_FACTS = 500 * 1024  # servers reject a report above 512 KiB
-_INVALID_HOST_NAME_CHARACTER = re.compile(r"[^A-Za-z0-9._:-]")
-
-
-def get_reported_host_name() -> str:
-    """Return this host's name, with only the characters that a report may contain."""
-    return _INVALID_HOST_NAME_CHARACTER.sub("-", socket.gethostname())[:253] or "localhost"
-
-
-async def list_other_hosts_using_certificate(
-    server_client: ServerClient, certificate: Certificate | CertificateStateEntry
-) -> Mapping[str, str]:
-    """Return the other hosts whose configuration lists a certificate, with their installed fingerprints."""
-    return {
-        host: fingerprint
-        for host, fingerprint in (await server_client.list_hosts_using_certificate(certificate)).items()
-        if host != get_reported_host_name()
-    }
 
 
 def build_host_report(
@@ -256,55 +236,7 @@ def _build_certificate_report_entry(
     )
 
 
-def convert_probe_result_for_report(
-    result: TlsProbeResult, reason: str, probed_at: float
-) -> host_report.ServedCertificateProbe:
-    """Convert a probe result to its form in a report. `probed_at` is in Unix seconds."""
-    return host_report.ServedCertificateProbe(
-        ok=result.ok,
-        why=sanitize_report_text("; ".join(filter(None, (reason, *result.notes)))),
-        serial="" if result.foreign else result.serial,
-        at=format_unix_seconds(probed_at),
-        not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
-        faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else None,
-    )
-
-
-def _limit_faults(faults: Sequence[ServiceFault]) -> tuple[ServiceFault, ...]:
-    """Return the faults within the limits of a report, with at least one fault of each code."""
-    first_by_code = dict[str, ServiceFault]()
-    for fault in faults:
-        first_by_code.setdefault(fault.code, fault)
-    ordered = list(dict.fromkeys((*first_by_code.values(), *faults)))
-    return tuple(
-        attrs.evolve(
-            fault,
-            service=sanitize_report_text(fault.service),
-            ports=fault.ports[: host_report.MAX_SITES_OR_PORTS],
-            sites=tuple(map(sanitize_report_text, fault.sites[: host_report.MAX_SITES_OR_PORTS])),
-            message=sanitize_report_text(fault.message),
-            has_fix=fault.has_fix and len(fault.message) <= host_report.MAX_REASON_CHARACTERS,
-        )
-        for fault in ordered[: host_report.MAX_FAULTS]
-    )
-
-
 def _join_names_within_limit(names: Sequence[str]) -> str:
     """Return as many whole names as a report allows, separated by commas."""
     text = "".join(f"{name}," for name in names)
     return text[: host_report.MAX_NAMES_CHARACTERS].rpartition(",")[0]
-
-
-def sanitize_report_text(text: str) -> str:
-    """Replace unprintable characters, and truncate the text to the length that a report allows.
-
-    A truncated text ends after a clause if little is lost that way, because a part of a command is another command.
-    """
-    printable = "".join(character if character.isprintable() else "?" for character in text)
-    if len(printable) <= host_report.MAX_REASON_CHARACTERS:
-        return printable
-    truncated = printable[: host_report.MAX_REASON_CHARACTERS - len(_TRUNCATION_MARK)]
-    clause_end = max(truncated.rfind(". "), truncated.rfind("; "))
-    if clause_end > len(truncated) // 2:
-        truncated = truncated[:clause_end]
-    return truncated + _TRUNCATION_MARK

@@ -41,6 +41,7 @@ from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, Re
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.monitoring.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
@@ -73,12 +74,7 @@ from acme_manager.agent.run.records import (
     record_installed_certificates,
     record_problems_and_warnings,
 )
-from acme_manager.agent.run.report import (
-    HostReportSender,
-    add_manual_steps,
-    build_host_report,
-    get_reported_host_name,
-)
+from acme_manager.agent.run.report import HostReportSender, add_manual_steps, build_host_report
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (

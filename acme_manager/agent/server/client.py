@@ -14,10 +14,9 @@ import httpx
 import msgspec
 
 from acme_manager import __version__
-from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
-from acme_manager.agent.host.identity import read_machine_id
+from acme_manager.agent.config.model import DEFAULT_KEY_TYPE, CommonSection, ConfiguredCertificate, ListedCertificate
+from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.resources import ReusableResource
-from acme_manager.agent.run.plan.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.server.connection import (
     CONNECT_TIMEOUT_SECONDS,
     READ_TIMEOUT_SECONDS,
@@ -497,3 +496,14 @@ def build_request_params(certificate: ConfiguredCertificate | Certificate, **ove
     for name, value in params.items():
         refuse_private_keys(value, name)
     return {name: value for name, value in params.items() if value}
+
+
+async def list_other_hosts_using_certificate(
+    server_client: ServerClient, certificate: Certificate | CertificateStateEntry
+) -> Mapping[str, str]:
+    """Return the other hosts whose configuration lists a certificate, with their installed fingerprints."""
+    return {
+        host: fingerprint
+        for host, fingerprint in (await server_client.list_hosts_using_certificate(certificate)).items()
+        if host != get_reported_host_name()
+    }

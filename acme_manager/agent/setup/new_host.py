@@ -9,8 +9,8 @@ import httpx
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.host.listeners import find_tcp_listeners
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.enrolled_entry import EnrolledEntry, choose_enrolled_entry

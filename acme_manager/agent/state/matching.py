@@ -18,6 +18,7 @@ from acme_manager.agent.state.model import CertificateStateEntry, EntriesByIdent
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import is_spiffe_id, normalize_name
 from acme_manager.domain.certificates.version import is_same_version
+from acme_manager.domain.clock_skew import is_recorded_in_future
 
 _log = structlog.get_logger(__name__)
 _UNSAFE_PATH_PART = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # a name that would lead a path out of its folder
@@ -154,3 +155,16 @@ def has_unsafe_file_name(certificate: Certificate) -> bool:
 def certificate_identity(certificate: Certificate | CertificateStateEntry) -> str:
     """Return the identity that a configuration entry for this certificate has, in the server's domain spelling."""
     return certificate.name or f"{certificate.issuer}/{normalize_name(certificate.domain)}"
+
+
+def has_server_version_regressed(
+    server_certificate: Certificate, entry: CertificateStateEntry | None, unix_now: float
+) -> bool:
+    """Return whether the server now has an older version of a device's certificate than the state file records.
+
+    The certificate is only on the device, so only the server's issue times can be compared. A recorded time after
+    `unix_now` comes from a clock that was ahead, and is ignored.
+    """
+    if entry is None or is_recorded_in_future(entry.issued_at / 1000, unix_now):
+        return False
+    return 0 < server_certificate.issued_at < entry.issued_at

@@ -15,7 +15,7 @@ import trio
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_durably
 from acme_manager.agent.files.layout import STATE_FILE_NAME
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.state.model import (
     AgentState,
     CertificateStateEntry,

@@ -19,8 +19,7 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
-from acme_manager.agent.host.identity import read_machine_id
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS

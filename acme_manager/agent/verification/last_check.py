@@ -12,7 +12,7 @@ from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES
 from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.hooks.reload_advice import describe_failed_trust_reload
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.state.model import AgentState, parse_state_file
 from acme_manager.agent.verification.evidence import NO_EVIDENCE
 from acme_manager.agent.verification.evidence_store import EvidenceStore

@@ -1,4 +1,4 @@
-"""The inputs and results of a verification: for each service, and combined for each certificate."""
+"""The inputs and results of a verification: for each service, combined for each certificate, and in a report."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import enum
 from collections.abc import Collection, Mapping, Sequence
 from shlex import quote
 
+import attrs
 import msgspec
 from msgspec.structs import replace
 
@@ -13,10 +14,11 @@ from acme_manager.agent.verification.probe import (
     TlsProbeResult,
     select_worst_probe_result,
 )
+from acme_manager.domain.hosts import host_report
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
-from acme_manager.domain.hosts.host_report import OldClientCertificate
+from acme_manager.domain.hosts.host_report import OldClientCertificate, sanitize_report_text
 from acme_manager.domain.hosts.verification import ServedNameStatus
-from acme_manager.domain.times import format_utc_time
+from acme_manager.domain.times import format_rfc3339, format_unix_seconds, format_utc_time
 
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 
@@ -156,3 +158,36 @@ def _add_log_advice(fault: str) -> str:
     """Return a fault with advice to check the service's log, unless verification has given that advice already."""
     advice = "check the service's log"
     return fault if advice in fault else f"{fault}; {advice}, and that its configuration uses the new file"
+
+
+def convert_probe_result_for_report(
+    result: TlsProbeResult, reason: str, probed_at: float
+) -> host_report.ServedCertificateProbe:
+    """Convert a probe result to its form in a report. `probed_at` is in Unix seconds."""
+    return host_report.ServedCertificateProbe(
+        ok=result.ok,
+        why=sanitize_report_text("; ".join(filter(None, (reason, *result.notes)))),
+        serial="" if result.foreign else result.serial,
+        at=format_unix_seconds(probed_at),
+        not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
+        faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else None,
+    )
+
+
+def _limit_faults(faults: Sequence[ServiceFault]) -> tuple[ServiceFault, ...]:
+    """Return the faults within the limits of a report, with at least one fault of each code."""
+    first_by_code = dict[str, ServiceFault]()
+    for fault in faults:
+        first_by_code.setdefault(fault.code, fault)
+    ordered = list(dict.fromkeys((*first_by_code.values(), *faults)))
+    return tuple(
+        attrs.evolve(
+            fault,
+            service=sanitize_report_text(fault.service),
+            ports=fault.ports[: host_report.MAX_SITES_OR_PORTS],
+            sites=tuple(map(sanitize_report_text, fault.sites[: host_report.MAX_SITES_OR_PORTS])),
+            message=sanitize_report_text(fault.message),
+            has_fix=fault.has_fix and len(fault.message) <= host_report.MAX_REASON_CHARACTERS,
+        )
+        for fault in ordered[: host_report.MAX_FAULTS]
+    )

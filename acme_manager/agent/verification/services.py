@@ -15,6 +15,7 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.host.listeners import (
     CONTAINER_SEPARATOR,
     LocalServiceId,
@@ -25,7 +26,6 @@ from acme_manager.agent.host.listeners import (
 from acme_manager.agent.host.service_config import (
     find_certificates_in_service_settings,
 )
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.coverage import (
     CoverageGap,

@@ -52,6 +52,7 @@ _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "nex
 _EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
 _LATEST_TIME = datetime.max.replace(tzinfo=UTC)
 _INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
+_TRUNCATION_MARK = " [truncated]"
 
 
 ReportComparisonKey = tuple[object, ...]
@@ -598,3 +599,18 @@ def get_deployment_steps(statuses: Collection[HostDeploymentStatus]) -> Steps:
         if status.needs_attention and status in statuses
         for step in load_runbook_entries()[status].steps
     )
+
+
+def sanitize_report_text(text: str) -> str:
+    """Replace unprintable characters, and truncate the text to the length that a report allows.
+
+    A truncated text ends after a clause if little is lost that way, because a part of a command is another command.
+    """
+    printable = "".join(character if character.isprintable() else "?" for character in text)
+    if len(printable) <= MAX_REASON_CHARACTERS:
+        return printable
+    truncated = printable[: MAX_REASON_CHARACTERS - len(_TRUNCATION_MARK)]
+    clause_end = max(truncated.rfind(". "), truncated.rfind("; "))
+    if clause_end > len(truncated) // 2:
+        truncated = truncated[:clause_end]
+    return truncated + _TRUNCATION_MARK

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from acme_manager.agent.run import inspection, records, report, runner
+from acme_manager.agent.run import inspection, records, runner
 from acme_manager.agent.run.apply import hooks
+from acme_manager.agent.server import client
 from tests.integration.site import open_site
 from tests.support.agent import agent_of
 
@@ -28,7 +29,7 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
             """Run the agent on the original or the clone, which have identical paths, and return its errors."""
             agent.folder.unlink(missing_ok=True)
             agent.folder.symlink_to(tmp_path / host)
-            for module in (hooks, report, runner, records, inspection):
+            for module in (hooks, client, runner, records, inspection):
                 monkeypatch.setattr(module, "get_reported_host_name", lambda: host)
             agent.configure(*certificates, STAYS, revoke_on_delete=True, revoke_on_update=True)
             return "\n".join((await agent.once()).problems)

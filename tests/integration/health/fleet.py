@@ -11,7 +11,7 @@ import attrs
 import trio
 
 from acme_manager.agent.files.layout import STATE_FILE_NAME
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.state.model import parse_state_file
 from tests.integration.site import eventually
 from tests.support.agent import Agent

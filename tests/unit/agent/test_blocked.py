@@ -17,10 +17,10 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
-from acme_manager.agent.files import certificate_files
 from acme_manager.agent.files import install as installer
 from acme_manager.agent.files.layout import CertificatePaths
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.run import installed_files
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.verification import services
 from acme_manager.common.tls_probe import sampling
@@ -67,7 +67,7 @@ async def test_inaccessible_certificate_does_not_block_the_others(host: Host, mo
     host.configure(WWW, OTHER)
     await host.run()
     renewed, record = host.server.renew_by_itself(NAME), host.certificates / ".acme-manager-client.json"
-    monkeypatch.setattr(certificate_files, "resolve_path_to_read", source)
+    monkeypatch.setattr(installed_files, "resolve_path_to_read", source)
     record.unlink()
     record.mkdir()
     await incomplete(host, "other.example.com.crt: Permission denied")

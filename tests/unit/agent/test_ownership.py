@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from tests.unit.agent.harness import Host, host

@@ -28,8 +28,7 @@ from acme_manager.agent.run.plan.diff import (
     is_older_than_installed,
 )
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
-from acme_manager.agent.run.report import list_other_hosts_using_certificate
-from acme_manager.agent.server.client import build_request_params
+from acme_manager.agent.server.client import build_request_params, list_other_hosts_using_certificate
 from acme_manager.agent.trust.expired_offers import would_renewal_be_expired
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate

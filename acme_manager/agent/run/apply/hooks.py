@@ -20,9 +20,9 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
 from acme_manager.agent.hooks.command import HookCommand, run_hook_command
 from acme_manager.agent.hooks.reload_advice import describe_failed_reload
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
 from acme_manager.agent.run.plan.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.state.local_deployments import (

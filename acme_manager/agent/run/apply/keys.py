@@ -8,6 +8,7 @@ from functools import cached_property, partial
 import attrs
 import trio
 
+from acme_manager.agent.config.model import DEFAULT_KEY_TYPE
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.formats import (
@@ -18,9 +19,6 @@ from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.files.retained_keys import read_reusable_key
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.model import PlannedStepFailed, require_configured_certificate
-from acme_manager.agent.run.plan.diff import (
-    DEFAULT_KEY_TYPE,
-)
 from acme_manager.agent.run.plan.model import PlannedStep
 from acme_manager.domain.certificates.certificate import StoredCertificate
 

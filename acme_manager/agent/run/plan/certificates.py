@@ -18,12 +18,7 @@ from acme_manager.agent.run.plan.deletions import (
     NO_LONGER_ON_SERVER_REASON,
     format_retirement_advice,
 )
-from acme_manager.agent.run.plan.diff import (
-    configured_key_type,
-    find_differing_fields,
-    find_fields_requiring_reissue,
-    has_server_version_regressed,
-)
+from acme_manager.agent.run.plan.diff import configured_key_type, find_differing_fields, find_fields_requiring_reissue
 from acme_manager.agent.run.plan.model import (
     NO_FILES,
     CertificatePlanInput,
@@ -33,6 +28,7 @@ from acme_manager.agent.run.plan.model import (
     PlannedStep,
     StepAction,
 )
+from acme_manager.agent.state.matching import has_server_version_regressed
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.version import is_same_version

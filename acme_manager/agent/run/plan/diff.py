@@ -8,7 +8,7 @@ from datetime import datetime
 import attrs
 from cryptography import x509
 
-from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate
+from acme_manager.agent.config.model import DEFAULT_KEY_TYPE, CommonSection, ConfiguredCertificate
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import (
     AGENT_EDITS,
@@ -20,8 +20,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.clock_skew import is_recorded_in_future
-
-DEFAULT_KEY_TYPE = "ec256"
 
 
 def find_differing_fields(
@@ -97,16 +95,3 @@ def is_older_than_installed(
 
 def _read_issuer_name(pem: str) -> x509.Name:
     return x509.load_pem_x509_certificate(pem.encode()).issuer
-
-
-def has_server_version_regressed(
-    server_certificate: Certificate, entry: CertificateStateEntry | None, unix_now: float
-) -> bool:
-    """Return whether the server now has an older version of a device's certificate than the state file records.
-
-    The certificate is only on the device, so only the server's issue times can be compared. A recorded time after
-    `unix_now` comes from a clock that was ahead, and is ignored.
-    """
-    if entry is None or is_recorded_in_future(entry.issued_at / 1000, unix_now):
-        return False
-    return 0 < server_certificate.issued_at < entry.issued_at

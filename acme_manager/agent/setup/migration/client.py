@@ -9,8 +9,7 @@ from http import HTTPStatus
 import attrs
 import trio
 
-from acme_manager.agent.host.identity import read_machine_id
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.setup.enroller import HostEnroller

@@ -12,7 +12,7 @@ import trio
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.destinations import delivery
 from acme_manager.agent.destinations.program import file_changed_at
-from acme_manager.agent.run.report import get_reported_host_name
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.probe import TlsProbeResult

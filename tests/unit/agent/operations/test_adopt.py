@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.config_file.load import load_agent_config
-from acme_manager.agent.files.certificate_files import inspect_certificate_files
 from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_certificate, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
@@ -34,6 +33,7 @@ from acme_manager.agent.operations.adopt import (
     scan_for_certificates,
     suggest_config_entries,
 )
+from acme_manager.agent.run.installed_files import inspect_certificate_files
 from acme_manager.agent.run.plan.model import CertificatePlanInput, FailedServerQuery, PlanInput, StepAction
 from acme_manager.agent.run.plan.planner import plan_steps
 from acme_manager.agent.run.runner import INVALID, OK, UNREACHABLE, AgentRunner

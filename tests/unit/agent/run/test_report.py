@@ -11,19 +11,16 @@ from msgspec.structs import replace
 
 from acme_manager import __version__
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.plan.model import FailedServerQuery, FileState, InstalledFilesState, PlanInput
-from acme_manager.agent.run.report import (
-    HostReportSender,
-    build_host_report,
-    get_reported_host_name,
-    sanitize_report_text,
-)
+from acme_manager.agent.run.report import HostReportSender, build_host_report
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report as told
+from acme_manager.domain.hosts.host_report import sanitize_report_text
 
 HERE = InstalledFilesState(
     certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new", serial="0a"

@@ -14,14 +14,13 @@ from trio.testing import MockClock
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.run.report import convert_probe_result_for_report
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
 from acme_manager.agent.verification.attribution import add_export_folders
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.probe import TlsProbeResult
-from acme_manager.agent.verification.results import DeploymentVerificationResult
+from acme_manager.agent.verification.results import DeploymentVerificationResult, convert_probe_result_for_report
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe import sampling

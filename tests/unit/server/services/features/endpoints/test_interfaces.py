@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.endpoint_checks import AgentEndpointChecker
-from acme_manager.agent.run.report import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from tests.unit.admin_cli.declarative.site import Site, open_site
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server  # noqa: F401 a fixture
