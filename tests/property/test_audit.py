@@ -13,13 +13,8 @@ from acme_manager.domain.audit.chain import (
     hash_audit_segment,
     parse_segment_entries,
 )
-from acme_manager.domain.audit.entries import (
-    MAX_AUDIT_TEXT_CHARACTERS,
-    AuditRecord,
-    audit_entry_from_json,
-    audit_entry_to_json,
-    sanitize_audit_text,
-)
+from acme_manager.domain.audit.entries import AuditRecord, audit_entry_from_json, audit_entry_to_json
+from acme_manager.domain.audit.sanitize import MAX_AUDIT_TEXT_CHARACTERS, sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 

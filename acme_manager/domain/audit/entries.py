@@ -6,7 +6,6 @@ Entries never contain secrets: they have no bodies or credentials, and text that
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -27,8 +26,8 @@ from acme_manager.domain.audit.actions import (
 )
 from acme_manager.domain.audit.command_words import expand_action_filter
 from acme_manager.domain.audit.legacy import mentions_returned_key, parse_old_texts
+from acme_manager.domain.audit.sanitize import MAX_AUDIT_TEXT_CHARACTERS, sanitize_audit_text, sanitize_line
 from acme_manager.domain.limits.sizes import truncate_text
-from acme_manager.domain.text.sanitize import remove_private_keys
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
@@ -37,32 +36,16 @@ INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
 ACME_ACCOUNT_ACTOR_PREFIX = "ACME account "  # followed by the ID, and optionally the program
 INVALID_TOKEN_ACTOR_PREFIX = "invalid token "  # noqa: S105 followed by the ID that the caller claims
 CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
-MAX_AUDIT_TEXT_CHARACTERS = 256
 MAX_NAMES_CHARACTERS = 2048
 _MAX_DETAIL_CHARACTERS = 2048
 
-_PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
-_REDACTED = "[cut out]"
-
-
-def sanitize_audit_text(text: object) -> str:
-    """Return a text that is safe for an audit entry: limited in length, on one line, and without PEM."""
-    return _sanitize_text(str(text), MAX_AUDIT_TEXT_CHARACTERS) if text != "" else ""
-
 
 def _sanitize_names(names: str) -> str:
-    return _sanitize_text(names, MAX_NAMES_CHARACTERS)
+    return sanitize_line(names, MAX_NAMES_CHARACTERS)
 
 
 def _sanitize_detail(detail: str) -> str:
-    return _sanitize_text(detail, _MAX_DETAIL_CHARACTERS) if detail else ""
-
-
-def _sanitize_text(text: str, max_characters: int) -> str:
-    sanitized = remove_private_keys(_PEM_TO_END.sub(_REDACTED, text[: 4 * max_characters]))
-    if not sanitized.isprintable():
-        sanitized = "".join(character if character.isprintable() else " " for character in sanitized)
-    return truncate_text(sanitized, max_characters)
+    return sanitize_line(detail, _MAX_DETAIL_CHARACTERS) if detail else ""
 
 
 def format_actor_name(actor: str, purpose: str) -> str:

@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.pki_blocks import PkiFileError
 from acme_manager.common.util.pki_files import PkiFile
-from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use

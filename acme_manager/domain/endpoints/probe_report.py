@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 import msgspec
 
-from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 
 NAME_NOT_FOUND_ERROR = "the name can't be resolved: DNS has no address for the name"

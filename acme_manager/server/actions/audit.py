@@ -21,12 +21,8 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS
 from acme_manager.domain.audit.command_words import expand_action_filter
-from acme_manager.domain.audit.entries import (
-    MAX_AUDIT_TEXT_CHARACTERS,
-    TYPED_FIELDS,
-    AuditRecord,
-    audit_entry_to_public_json,
-)
+from acme_manager.domain.audit.entries import TYPED_FIELDS, AuditRecord, audit_entry_to_public_json
+from acme_manager.domain.audit.sanitize import MAX_AUDIT_TEXT_CHARACTERS
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.audit.text import (
     AuditTextFilter,

@@ -20,7 +20,8 @@ from acme_manager.common.ports.cluster import Cluster
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
-from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name, sanitize_audit_text
+from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.subjects import AuditSubject, get_subject_ref
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, build_key_copy

@@ -17,13 +17,8 @@ import trio
 
 from acme_manager.common.errors import Unavailable
 from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, KEY_RETURNED_SUFFIX, ORDER_ACTIONS
-from acme_manager.domain.audit.entries import (
-    MAX_AUDIT_TEXT_CHARACTERS,
-    SYSTEM_ACTOR,
-    SYSTEM_ORIGIN,
-    AuditOrigin,
-    AuditRecord,
-)
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, SYSTEM_ORIGIN, AuditOrigin, AuditRecord
+from acme_manager.domain.audit.sanitize import MAX_AUDIT_TEXT_CHARACTERS
 from acme_manager.domain.audit.subjects import AuditSubject
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog, generate_entry_id

@@ -10,7 +10,8 @@ from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.audit.actions import DELETE_ACTION, FINALIZE_ORDER_ACTION, MOVE_ACTIONS, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import get_id_change, may_be_about
-from acme_manager.domain.audit.entries import AuditRecord, sanitize_audit_text, with_typed_fields
+from acme_manager.domain.audit.entries import AuditRecord, with_typed_fields
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.server.services.audit.log import AuditLog
 

@@ -22,7 +22,8 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.common.util.paging import KeyedRow, Page, PageSelector, SortKey, sort_with_keys
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION, REVOKE_ACTION
-from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, sanitize_audit_text, with_typed_fields
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, with_typed_fields
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time

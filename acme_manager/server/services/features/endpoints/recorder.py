@@ -15,7 +15,7 @@ from prometheus_client import Counter
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, RateLimited
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.concurrency import compute_in_thread
-from acme_manager.domain.audit.entries import sanitize_audit_text
+from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
