@@ -22,6 +22,7 @@ EXEMPT = {
     "check.check_certificate_update",
     "check.prepare_certificate_request",
     "renewal_check.check_renewal",
+    "renewal_check.check_renewal_for_agent",
     "declarations.check_declarations",
     "impact.analyze_impact",
     "reports.take_report",
