@@ -111,9 +111,9 @@ async def check_renewal_for_agent() -> Response:
     can read the certificate.
     """
     token = require_token(Scope.READ)
+    params = await read_json_body(RenewParams, strict=True)
     if not token.rules.is_agent:
         raise AccessDenied("this route needs an agent's token: use POST /api/v1/certificate/renew/check instead")
-    params = await read_json_body(RenewParams, strict=True)
 
     async def run_checks() -> Response:
         services = current_services()
