@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
-from acme_manager.agent.cli.dry_run import list_planned_changes
 from acme_manager.agent.cli.status import show_status
 from acme_manager.agent.cli.tables import (
     build_status_row,
@@ -42,6 +41,7 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks.command import run_hook_command
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.operations.access_release import HostAccess
+from acme_manager.agent.operations.dry_run import list_planned_changes
 from acme_manager.agent.operations.hook_trial import plan_hook_trial
 from acme_manager.agent.run.apply.executor import PlanExecutor
 from acme_manager.agent.run.apply.hooks import HookRunner
