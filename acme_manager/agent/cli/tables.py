@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -15,12 +13,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.agent.operations.status_rows import StatusRow
 from acme_manager.agent.run.plan.model import StepAction
-from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.custody import Renewer
-from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
 _NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped
 _NO_CERTIFICATES_MESSAGE = (
@@ -37,50 +31,6 @@ _ACTION_COLOURS = {
     StepAction.REMOVE: "red",
     StepAction.SCHEDULE: "yellow",
 }
-
-
-class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One certificate, as `status` and `list` show it; None means unknown or not applicable."""
-
-    certificate: str
-    names: Sequence[str] = ()
-    days_left: int | None = None
-    next_renewal: str | None = None
-    renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
-    renewal_paused: bool = False
-    installed: str | None = None
-    served: str | None = None
-    verification: str | None = None  # a code for `served`, for scripts
-    not_verified: Sequence[str] | None = None  # names, addresses and ports that verification has skipped
-    delivered: str | None = None  # to all destinations
-    to_do: str | None = None
-    error: str | None = None  # a code for `to_do`, for scripts
-    tlsa: str | None = None  # the data of the TLSA record for the installed certificate's key
-
-
-def build_status_row(identity: str, server_certificate: Certificate | None, now: datetime) -> StatusRow:
-    """Return a row with the names, expiry and renewal date that the server reports for a certificate."""
-    if server_certificate is None:
-        return StatusRow(certificate=identity)
-    names = [server_certificate.domain, *split_comma_list(server_certificate.san)]
-    days_left: int | None = None
-    with suppress(ValueError):
-        days_left = days_until(parse_go_time(server_certificate.expires), now)
-    due = server_certificate.renewal_due if isinstance(server_certificate, ListedCertificate) else ""
-    renewal = due[: len("YYYY-MM-DD")] or None
-    return StatusRow(
-        certificate=identity,
-        names=names,
-        days_left=days_left,
-        next_renewal=None if server_certificate.renewal_paused else renewal,
-        renewal_paused=server_certificate.renewal_paused,
-        renewed_manually=server_certificate.renewer is Renewer.PERSON,
-    )
-
-
-def days_until(end: datetime, now: datetime) -> int:
-    """Return the number of whole days until a time; negative once the time has passed."""
-    return int((end - now).total_seconds() // SECONDS_PER_DAY)
 
 
 def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None:

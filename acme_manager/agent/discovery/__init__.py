@@ -1,1 +1,1 @@
-"""Discovery of certificates in files, nmap scans and Certificate Transparency logs."""
+"""Finds certificates in files, nmap scans and Certificate Transparency logs, for `report` and `--import`."""

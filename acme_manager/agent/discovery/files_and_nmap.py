@@ -1,26 +1,19 @@
-"""Reports the certificates in files, folders and nmap scans to the server."""
+"""Collects the certificates in files, folders and nmap scans, in the form of a report to the server."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
 import attrs
-import trio
 
-from acme_manager.agent.flags import PASSWORD_HINT
+from acme_manager.agent.discovery.importable import list_files_recursively
 from acme_manager.agent.host.identity import get_reported_host_name
-from acme_manager.agent.operations.adopt import list_files_recursively
-from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
-from acme_manager.agent.server.client import ServerClient
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.discovery.discovered import build_discovery_report_from_file
 
-OpenServerClient = Callable[[], AbstractAsyncContextManager[ServerClient]]
 DiscoveryEntry = dict[str, str]
 """One element of `found` in a request to `POST /api/v1/findings`."""
 
@@ -35,27 +28,6 @@ class CollectedCertificates:
     errors: list[str] = attrs.Factory(list)  # about files that were named
     skipped: list[str] = attrs.Factory(list)  # files and folders inside a named folder that could not be read
     needs_password: bool = False
-
-
-async def report_certificate_files(runner: AgentRunner, connect: OpenServerClient, paths: Sequence[str]) -> int:
-    """Report the certificates in files, folders and nmap scans. Returns the exit code."""
-    password = runner.flags.read_password()
-    collected = await trio.to_thread.run_sync(collect_certificates, paths, runner.clock.now(), password)
-    async with connect() as server_client:
-        for source, entries in collected.entries_by_source.items():
-            if runner.flags.dry_run:
-                print(f"{len(entries)} certificate(s) would be reported to the server, source: {source}")
-                print(*(f"  {entry['place'] or entry['file']}" for entry in entries.values()), sep="\n")
-                continue
-            await server_client.report_discovered_certificates({"by": source, "found": list(entries.values())})
-            print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
-    for message in (*collected.errors, *collected.skipped):
-        print(message, file=sys.stderr)
-    if collected.needs_password and not password:
-        print(PASSWORD_HINT, file=sys.stderr)
-    if collected.errors or (collected.skipped and not collected.entries_by_source):
-        return INCOMPLETE
-    return OK
 
 
 def collect_certificates(paths: Sequence[str], now: datetime, password: str = "") -> CollectedCertificates:

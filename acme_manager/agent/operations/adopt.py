@@ -1,16 +1,11 @@
 """Imports certificates from other ACME clients (`--import`), so that no order is needed while they are valid.
 
-Certbot, lego, acme.sh and Traefik each have their own file layout, which may change. So all files below a folder
-are read and matched by content: a leaf with its key by the public key, and with its chain by signatures.
-
 All synchronous functions in this module may block: call them in a thread.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import chain, count
@@ -20,8 +15,6 @@ from shlex import quote
 import attrs
 import msgspec
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import (
@@ -31,175 +24,24 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     get_certificate_names,
 )
+from acme_manager.agent.discovery.importable import CertificateFileScan, ImportableCertificate, scan_for_certificates
 from acme_manager.agent.files.certificate_files import CertificateFiles
-from acme_manager.agent.files.formats import detect_key_type, parse_rsa_or_ecdsa_key
+from acme_manager.agent.files.formats import detect_key_type
 from acme_manager.agent.files.install import InstallRefused
-from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, get_certificate_paths
-from acme_manager.agent.flags import PASSWORD_HINT
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.run.plan.model import FailedServerQuery
-from acme_manager.agent.run.runner import INVALID, OK, UNREACHABLE, AgentRunner
+from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
-from acme_manager.common.errors import AcmeManagerError, InvalidRequest
-from acme_manager.common.portable.pki_blocks import MAX_FILE_BYTES
-from acme_manager.common.util.pki_files import PkiFile
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.chain import PemBundle
-from acme_manager.domain.certificates.client_validation import is_issued_by
-from acme_manager.domain.certificates.keys import KeyType, encode_public_key_info, hash_pem_text, parse_leaf_certificate
-from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.keys import KeyType, hash_pem_text
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.service_snippets import format_config_entry_as_yaml
 from acme_manager.domain.renewal.plan import parse_renewal_window, pick_renewal_time
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
-_MAX_FILES = 20_000
-_MAX_CHAIN_LENGTH = 8
-
-
-class ImportRefused(AcmeManagerError):
-    """The path given to `--import` can't be searched."""
-
-
-@attrs.frozen(kw_only=True)
-class ImportableCertificate:
-    """A certificate on disk whose private key was found, too. Certificate, chain and key are PEM."""
-
-    names: frozenset[str]
-    domain: str  # one of the names, not a wildcard if possible
-    certificate: str
-    chain: str
-    key: str = attrs.field(repr=False)
-    not_before: datetime
-    not_after: datetime
-    authority: str  # the issuer, as named in the certificate
-    source: Path
-
-
-def scan_for_certificates(folder: Path, password: str = "") -> CertificateFileScan:
-    """Scan a folder recursively, or a single file, for certificates and their keys. Raises ImportRefused."""
-    if not (folder.is_dir() or folder.is_file()):
-        raise ImportRefused(
-            f"there is no file or directory {folder}: give --import the directory where certbot, lego or acme.sh keeps "
-            "its files, or a PKCS#12 or PEM file with a certificate and its key"
-        )
-    scan = CertificateFileScan(password)
-    files = list_files_recursively(folder, {VERSIONS_FOLDER_NAME}, scan.errors) if folder.is_dir() else [folder]
-    for index, file in enumerate(files):
-        if index == _MAX_FILES:
-            raise ImportRefused(
-                f"{folder} has more than {_MAX_FILES} files: give --import a directory that contains only certificates"
-            )
-        scan.collect_from_file(file)
-    scan.match_keys_and_chains()
-    return scan
-
-
-class CertificateFileScan:
-    """Collects certificates and keys from files, and matches each certificate with its key and chain.
-
-    `by_names` has the newest certificate for each set of names. `errors` describes the files that could not be read.
-    """
-
-    def __init__(self, password: str = "") -> None:
-        self.by_names: dict[frozenset[str], ImportableCertificate] = {}
-        # A service may have several key types.
-        self.by_names_and_key_type: dict[tuple[frozenset[str], str], ImportableCertificate] = {}
-        self.errors: list[str] = []
-        self.needs_password = False
-        self._password = password
-        self._keys_by_public_key: dict[bytes, str] = {}
-        self._source_by_certificate: dict[x509.Certificate, Path] = {}
-
-    def collect_from_file(self, path: Path) -> None:
-        """Collect the certificates and private keys in a file. Files of other kinds are skipped."""
-        try:
-            if path.stat().st_size > MAX_FILE_BYTES:
-                return
-            file = PkiFile.read(path, password=self._password)
-        except OSError as error:
-            self.errors.append(f"{path}: {error.strerror}")
-            return
-        for certificate in file.certificates:
-            self._source_by_certificate.setdefault(certificate, path)
-        for private_key in file.private_keys:
-            with self._recording_parse_error(path):
-                self._keys_by_public_key[encode_public_key_info(parse_rsa_or_ecdsa_key(private_key.pem))] = (
-                    private_key.pem
-                )
-        self.errors += [f"{path}: the file {problem}" for problem in file.problems]
-        self.needs_password |= file.needs_password
-
-    @contextmanager
-    def _recording_parse_error(self, file: Path) -> Iterator[None]:
-        """Record an invalid key or certificate and continue: the rest of the file may be all that is needed."""
-        try:
-            yield
-        except (ValueError, InvalidRequest) as error:
-            self.errors.append(f"{file}: {error}")
-
-    def match_keys_and_chains(self) -> None:
-        """Find the key and the chain of each certificate."""
-        oldest_first = sorted(self._source_by_certificate.items(), key=lambda item: item[0].not_valid_before_utc)
-        for leaf, source in oldest_first:
-            key = self._keys_by_public_key.get(encode_public_key_info(leaf))
-            if key:
-                with self._recording_parse_error(source):
-                    importable = self._build_importable_certificate(leaf, key, source)
-                    self.by_names[importable.names] = importable
-                    self.by_names_and_key_type[importable.names, detect_key_type(key)] = importable
-
-    def _build_importable_certificate(self, leaf: x509.Certificate, key: str, source: Path) -> ImportableCertificate:
-        pem = _encode_as_pem(leaf)
-        details = parse_leaf_certificate(pem)
-        names = [identifier.value for identifier in details.names]
-        if not names:  # without SANs, the common name is the certificate's name
-            common_names = leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[:1]
-            names = [parse_identifier("".join(str(attribute.value) for attribute in common_names)).value]
-        organisation = leaf.issuer.get_attributes_for_oid(x509.NameOID.ORGANIZATION_NAME)
-        return ImportableCertificate(
-            names=frozenset(names),
-            domain=next((name for name in names if not name.startswith("*")), "".join(names[:1])),
-            certificate=pem,
-            chain="".join(map(_encode_as_pem, self._walk_chain(leaf))),
-            key=key,
-            not_before=details.not_before,
-            not_after=details.not_after,
-            authority=str(organisation[0].value) if organisation else leaf.issuer.rfc4514_string(),
-            source=source,
-        )
-
-    def _walk_chain(self, leaf: x509.Certificate) -> Iterator[x509.Certificate]:
-        """Yield the certificates between a leaf and its root."""
-        current = leaf
-        for _ in range(_MAX_CHAIN_LENGTH):
-            issuer = next(
-                (candidate for candidate in self._source_by_certificate if is_issued_by(current, candidate)), None
-            )
-            if issuer is None or issuer.subject == issuer.issuer:
-                return
-            yield issuer
-            current = issuer
-
-
-def list_files_recursively(folder: Path, excluded_folders: Collection[str], errors: list[str]) -> Sequence[Path]:
-    """Return all files below a folder. Unreadable folders are added to `errors`.
-
-    Symbolic links come first, because certbot's links point to the files in use.
-    """
-    files = []
-    for directory, subfolders, file_names in os.walk(
-        folder, onerror=lambda error: errors.append(f"{error.filename}: {error.strerror}")
-    ):
-        subfolders[:] = [subfolder for subfolder in subfolders if subfolder not in excluded_folders]
-        files += [Path(directory, name) for name in file_names if Path(directory, name).is_file()]
-    return sorted(files, key=lambda path: (not path.is_symlink(), path))
-
-
-def _encode_as_pem(certificate: x509.Certificate) -> str:
-    return certificate.public_bytes(Encoding.PEM).decode()
-
-
-_ISSUER_PLACEHOLDER = "CHANGE-ME"
+ISSUER_PLACEHOLDER = "CHANGE-ME"
 _KEY_TYPES = {member.lower() for member in KeyType}
 
 
@@ -281,7 +123,7 @@ def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> st
     common = attrs.evolve(config.common, certificate_dir=config.common.certificate_dir or Path())
 
     def installed_paths(name: str, domain: str) -> set[Path]:
-        return set(get_certificate_paths(common, name or f"{_ISSUER_PLACEHOLDER}/{domain}").list_public_paths())
+        return set(get_certificate_paths(common, name or f"{ISSUER_PLACEHOLDER}/{domain}").list_public_paths())
 
     used_paths = {
         file
@@ -299,7 +141,7 @@ def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> st
         )
         used_paths |= installed_paths(name, importable.domain)
         # The certificate file takes the place of a file with the chain, such as certbot's fullchain.pem.
-        entry: dict[str, str | bool] = {"domain": importable.domain, "issuer": _ISSUER_PLACEHOLDER, "bundle": True}
+        entry: dict[str, str | bool] = {"domain": importable.domain, "issuer": ISSUER_PLACEHOLDER, "bundle": True}
         if name:
             entry["name"] = name
         imported_key_type = detect_key_type(importable.key)
@@ -366,51 +208,39 @@ def _install_imported_certificate(
     )
 
 
-async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, str]:
-    """Scan a folder and install the configured certificates. Return the exit code and the text to print.
+class FolderImport(msgspec.Struct, frozen=True, kw_only=True):
+    """What an import has found in a folder, and what became of the certificates."""
 
-    Raises ImportRefused and ConfigInvalid. While no server responds, nothing is installed, because the server may
-    already have the same certificates.
+    scan: CertificateFileScan
+    results: Sequence[ImportResult]  # of the configured certificates
+    suggested_entries: str  # for the other certificates
+    issuers: Sequence[str]  # that this host's token may use
+
+
+async def import_from_folder(runner: AgentRunner, folder: Path, password: str) -> FolderImport | FailedServerQuery:
+    """Scan a folder and install the configured certificates. Raises ImportRefused and ConfigInvalid.
+
+    While no server responds, nothing is installed, because the server may already have the same certificates.
     """
-    if runner.flags.pull_only:
-        return INVALID, (
-            "--import can't be used with --client.pull-only, because the agent would never renew the imported "
-            "certificates. Request the certificates on the server instead"
-        )
-    password = runner.flags.read_password()
-    async with runner.prepare_run(read_only=runner.flags.dry_run) as view:
-        server = view.plan_input.server
+    async with runner.prepare_run(read_only=runner.flags.dry_run) as prepared:
+        context = prepared.context
+        server = prepared.plan_input.server
         if isinstance(server, FailedServerQuery):
-            return UNREACHABLE, (
-                f"nothing was imported, because the server's certificates could not be fetched: {server.reason}"
-            )
+            return server
         scan = await trio.to_thread.run_sync(scan_for_certificates, folder, password)
-        lines = [f"skipped, can't be read: {error}" for error in scan.errors]
-        issuers = await view.context.server_client.list_issuers()
+        issuers = await context.server_client.list_issuers()
         import_all = partial(
             import_certificates,
-            view.context.config,
+            context.config,
             scan,
             runner.clock.now(),
             server_certificates=server,
             issuers=issuers,
             dry_run=runner.flags.dry_run,
         )
-        for result in await trio.to_thread.run_sync(import_all):
+        results = await trio.to_thread.run_sync(import_all)
+        for result in results:
             if result.entry is not None and not result.dry_run:
-                await view.context.state_file.set_entry(result.identity, result.entry)
-            lines.append(str(result))
-        suggested_entries = suggest_config_entries(view.context.config, scan)
-        if suggested_entries:
-            choices = format_truncated_name_list(issuers) or "see the server's Issuers page"
-            lines += [
-                "These certificates are not configured yet. Add the entries below to the 'certificate' list in "
-                f"{runner.flags.config_path}, replace {_ISSUER_PLACEHOLDER} with an issuer ({choices}), and run "
-                "--import again:",
-                suggested_entries,
-            ]
-        elif not scan.by_names:
-            lines.append(f"no certificate with its private key was found in {folder}")
-        if scan.needs_password and not password:
-            lines.append(PASSWORD_HINT)
-    return OK if scan.by_names else INVALID, "\n".join(lines)
+                await context.state_file.set_entry(result.identity, result.entry)
+        suggested_entries = suggest_config_entries(context.config, scan)
+        return FolderImport(scan=scan, results=results, suggested_entries=suggested_entries, issuers=issuers)

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import msgspec
+import trio
 
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.hooks.command import HookCommand
-from acme_manager.agent.state.local_deployments import (
-    build_due_deployment,
-    group_deployments_by_command,
-)
+from acme_manager.agent.operations.selection import select_certificates_by_name
+from acme_manager.agent.run.runner import AgentRunner
+from acme_manager.agent.state.local_deployments import build_due_deployment, group_deployments_by_command
+from acme_manager.agent.state.matching import complete_install_entries
+from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.agent.state.state_file import open_state_file
 
 
 class HookTrial(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,7 +26,19 @@ class HookTrial(msgspec.Struct, frozen=True, kw_only=True):
     skip_reasons: Mapping[str, str]
 
 
-def plan_hook_trial(config: AgentConfig, identities: Sequence[str]) -> HookTrial:
+async def plan_hook_trial(runner: AgentRunner, names: Sequence[str]) -> HookTrial:
+    """Return the commands for the named certificates, or for all. Raises ConfigInvalid and NotFound."""
+    config = (await trio.to_thread.run_sync(runner.load_config)).config
+    entries = (await open_state_file(config.common, read_only=True)).entries
+    config = complete_install_entries(config, entries, {})
+    candidates = dict(entries) if config.installs_all else {}
+    for identity, entry in config.certificates_by_identity.items():
+        candidates[identity] = CertificateStateEntry(issuer=entry.issuer, domain=entry.domain, name=entry.name)
+    identities = list(select_certificates_by_name(candidates, names) if names else candidates)
+    return await trio.to_thread.run_sync(_find_hook_commands, config, identities)
+
+
+def _find_hook_commands(config: AgentConfig, identities: Sequence[str]) -> HookTrial:
     """Return the commands that would follow a renewal of these certificates. Blocks."""
     common = config.common
     services = {service.key: service for service in list_local_services(config)}

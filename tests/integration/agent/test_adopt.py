@@ -12,8 +12,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.discovery.importable import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
-from acme_manager.agent.operations.adopt import scan_for_certificates, suggest_config_entries
+from acme_manager.agent.operations.adopt import suggest_config_entries
 from acme_manager.agent.run.runner import INVALID
 from tests.integration.agent.certbot_host import NAME, SERVER, certbot, reload_nginx
 from tests.integration.agent.web_host import served_certificate, web_host

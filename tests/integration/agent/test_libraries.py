@@ -40,7 +40,7 @@ sys.meta_path.insert(0, OnlyLocked)
 from acme_manager.common.cli import start
 code = start.client()
 print(*{one.partition(".")[0] for one in sys.modules} & set(there) - {"acme_manager"})
-for one in ("agent.cli.subcommands", "agent.operations.adopt", "common.storage.vault"):
+for one in ("agent.cli.subcommands", "agent.cli.import_command", "common.storage.vault"):
     import_module(f"acme_manager.{one}")
 sys.exit(code)
 """

@@ -121,7 +121,7 @@ def test_permission_error_names_the_user_and_the_file(
     path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     refused = PermissionError(errno.EACCES, "Permission denied", "/etc/client-config.yml")
-    monkeypatch.setattr("acme_manager.agent.cli.subcommands.load_agent_config", Mock(side_effect=refused))
+    monkeypatch.setattr("acme_manager.agent.operations.selection.load_agent_config", Mock(side_effect=refused))
     assert main(["renew", "www", f"--client.config-path={path}"]) == 1
     assert (
         f'err="/etc/client-config.yml: Permission denied for {get_user_name(os.geteuid())}"' in capfd.readouterr().err

@@ -11,9 +11,10 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
-from acme_manager.agent.cli.tables import build_status_row, print_certificate_table
+from acme_manager.agent.cli.tables import print_certificate_table
 from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.operations.status_rows import build_status_row
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.verification import services, verifier
 from acme_manager.common.tls_probe import sampling

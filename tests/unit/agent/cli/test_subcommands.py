@@ -14,7 +14,7 @@ import pytest
 from acme_manager.agent.cli.subcommands import AgentSubcommands, ConfirmationMissing
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.common.errors import NotFound
+from acme_manager.common.errors import InputRejected, NotFound
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
 
@@ -194,7 +194,7 @@ async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     await host.run(pull_only=True)
-    with pytest.raises(ConfirmationMissing, match="still exists on the server"):
+    with pytest.raises(InputRejected, match="still exists on the server"):
         await host.delete(NAME, pull_only=True)
     host.server.stored.clear()
     assert await host.delete(NAME, pull_only=True) == OK

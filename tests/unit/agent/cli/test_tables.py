@@ -2,8 +2,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from acme_manager.agent.cli.tables import StatusRow, build_status_row, print_certificate_table
+from acme_manager.agent.cli.tables import print_certificate_table
 from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.agent.operations.status_rows import StatusRow, build_status_row
 
 
 def test_narrow_terminal_cuts_off_no_name(monkeypatch, capsys):

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_and_certificates
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
-from acme_manager.agent.operations.adopt import scan_for_certificates
+from acme_manager.agent.discovery.importable import scan_for_certificates
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.common.errors import NotFound
 from tests.unit.agent.discovery.harness import report, reported_certificates

@@ -20,19 +20,14 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 
+from acme_manager.agent.cli.import_command import run_import_command
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate
 from acme_manager.agent.config_file.load import load_agent_config
+from acme_manager.agent.discovery.importable import CertificateFileScan, ImportRefused, scan_for_certificates
 from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_certificate, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.operations.adopt import (
-    CertificateFileScan,
-    ImportRefused,
-    import_certificates,
-    run_import_command,
-    scan_for_certificates,
-    suggest_config_entries,
-)
+from acme_manager.agent.operations.adopt import import_certificates, suggest_config_entries
 from acme_manager.agent.run.installed_files import inspect_certificate_files
 from acme_manager.agent.run.plan.model import CertificatePlanInput, FailedServerQuery, PlanInput, StepAction
 from acme_manager.agent.run.plan.planner import plan_steps

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.cli.subcommands import AgentSubcommands, ImportedRenewalFailed
-from acme_manager.agent.operations.adopt import run_import_command
+from acme_manager.agent.cli.import_command import run_import_command
+from acme_manager.agent.cli.subcommands import AgentSubcommands
+from acme_manager.agent.operations.renewal import ImportedRenewalFailed
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.certbot_files import NEW, NOW, certbot
 from tests.unit.agent.harness import START, Host, host

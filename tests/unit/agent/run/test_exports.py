@@ -41,7 +41,7 @@ async def test_service_is_reloaded_once_for_each_change(host: Host) -> None:
         assert count_reloads(folder) == reloads
     modes = {file.name: file.stat().st_mode & 0o777 for file in folder.glob("[a-z]*")}
     assert modes == {"privkey.pem": 0o600, "keystore.p12": 0o600, "fullchain.pem": 0o644}
-    assert len(plan_hook_trial(host.runner().load_config().config, ["www"]).identities_by_command) == 1
+    assert len((await plan_hook_trial(host.runner(), ["www"])).identities_by_command) == 1
 
 
 @pytest.mark.exhaustive

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
+from acme_manager.agent.cli.import_command import run_import_command
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.formats import (
     detect_key_type,
@@ -24,7 +25,6 @@ from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
 )
-from acme_manager.agent.operations.adopt import run_import_command
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.daemon import run_agent_once
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE

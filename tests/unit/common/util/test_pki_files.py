@@ -27,9 +27,9 @@ from cryptography.hazmat.primitives.serialization import (
 from acme_manager.admin_cli import connection
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import read_pem_blocks
+from acme_manager.agent.discovery.importable import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring import metrics as agent_metrics
-from acme_manager.agent.operations.adopt import scan_for_certificates
 from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.common.config import readers, stored_issuer
 from acme_manager.common.config.flags import Flags
