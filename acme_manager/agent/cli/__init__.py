@@ -1,1 +1,1 @@
-"""The command line of the agent."""
+"""The command line of the agent: parses flags, asks questions and prints results."""

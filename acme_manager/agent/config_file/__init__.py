@@ -1,1 +1,1 @@
-"""Loads, validates, locks and edits `client-config.yml`. Start reading at `load.py`."""
+"""Loads, validates, locks and edits the configuration file, `client-config.yml`. Start reading at `load.py`."""

@@ -1,1 +1,1 @@
-"""The work behind commands such as `delete`, `renew` and `--import`. `cli` asks the questions and prints results."""
+"""The work behind commands such as `status`, `renew`, `delete` and `--import`, without questions or output."""
