@@ -10,6 +10,17 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate
 
 
+class BindingGrant(msgspec.Struct, frozen=True, kw_only=True):
+    """A migration's need for a binding. `position` is that of the certificate among the migration's selections."""
+
+    migration_id: str
+    position: int
+
+
+INSTALL_COMMAND_GRANT = BindingGrant(migration_id="", position=0)
+"""The need of any install command for one certificate. Such a command never withdraws its grant."""
+
+
 class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A token's access to the certificate with a UID, whatever its name, issuer and DNS names become.
 
@@ -17,6 +28,7 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
     - `granted_as`: after a rename, the ID without the owner under which the certificate was granted.
     - `first_granted_as`: after another grant under a new ID, the first ID, which the host's entry may still have.
     - `issuer`, `names`: what a replacement may have. Empty if the token's patterns say that.
+    - `grants`: the commands that need the binding, oldest first. Empty unless a migration has created the binding.
     """
 
     key: str
@@ -26,6 +38,7 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
     first_granted_as: str = ""
     issuer: str = ""
     names: tuple[str, ...] = ()
+    grants: tuple[BindingGrant, ...] = ()
 
     @classmethod
     def for_certificate(cls, certificate: Certificate) -> CertificateBinding:
@@ -42,6 +55,29 @@ class CertificateBinding(msgspec.Struct, frozen=True, kw_only=True, omit_default
             if previous.key == self.key:
                 return replace(self, first_granted_as=previous.first_granted_as or previous.granted_as)
         return self
+
+    def with_grants(self, grants: Iterable[BindingGrant]) -> CertificateBinding:
+        """Return the binding with exactly these grants."""
+        return replace(self, grants=tuple(dict.fromkeys(grants)))
+
+    def with_further_grants(self, grants: Iterable[BindingGrant]) -> CertificateBinding:
+        """Return the binding with later grants. A binding that no migration has created records none."""
+        return self.with_grants((*self.grants, *grants)) if self.grants else self
+
+    def withdraw_grant(self, withdrawn: BindingGrant, *, is_undone: bool) -> CertificateBinding | None:
+        """Return the binding without a grant, or None if no grant is left.
+
+        An undo also ends the grants of later commands. A host undoes its newest command first, and reports no undo
+        while an earlier command still installs the certificate.
+        """
+        if withdrawn not in self.grants:
+            return self
+        index = self.grants.index(withdrawn)
+        later = self.grants[index + 1 :]
+        if is_undone:
+            later = tuple(grant for grant in later if grant.migration_id == withdrawn.migration_id)
+        remaining = (*self.grants[:index], *later)
+        return self.with_grants(remaining) if remaining else None
 
     @property
     def granted_id(self) -> str:

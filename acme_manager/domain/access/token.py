@@ -252,11 +252,15 @@ class Token:
         keys = tuple(dict.fromkeys(binding.key for binding in unique)) or (f"{self.username}/",)
         return attrs.evolve(self, certificates=keys, stored_bindings=() if unique == _derive_bindings(keys) else unique)
 
-    def without_bindings(self, is_removed: Callable[[CertificateBinding], bool]) -> Token:
-        """Return the token without some of its bindings. A token that was never bound stays as it is."""
+    def with_changed_bindings(self, change: Callable[[CertificateBinding], CertificateBinding | None]) -> Token:
+        """Return the token with each binding changed, or removed for None. A token that was never bound stays so."""
         if not self.certificates:
             return self
-        return self.with_bindings(binding for binding in self.bindings if not is_removed(binding))
+        return self.with_bindings(filter(None, map(change, self.bindings)))
+
+    def without_bindings(self, is_removed: Callable[[CertificateBinding], bool]) -> Token:
+        """Return the token without some of its bindings."""
+        return self.with_changed_bindings(lambda binding: None if is_removed(binding) else binding)
 
     def with_added_certificates(self, refs: Iterable[Ref]) -> Token:
         """Return the token bound to further certificates, whose names and issuers its patterns repeat."""

@@ -131,6 +131,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 35 | install commands without a certificate, and `host-migrations/`; older nodes can't serve such a command |
 | 35 | `revoked-credentials/`; an older leader would not record what its offboardings revoke |
 | 35 | reports can have `old_clients`, and discovered certificates `replaced_by`; older nodes work without both |
+| 36 | the bindings of tokens have `grants`; older leaders would drop them, and an undo would leave the access |
 """
 
 from __future__ import annotations
@@ -230,7 +231,8 @@ HOST_MIGRATIONS = 35
 TRUST_INSTALL_COMMANDS = 35
 REVOKED_CREDENTIALS = 35
 ALERT_RECORDS = 35
-NEWEST = 35
+BINDING_GRANTS = 36
+NEWEST = 36
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -165,6 +165,7 @@ def _describe_certificate(
     if selection is None:
         return response
     certificate = current_services().features.migrations.rights.find_certificate(migration, selection)
+    certificate_key = certificate.key if certificate else selection.certificate_key
     progress = selection.outcome if selection.outcome and not selection.error else selection.order
     if state in {MigrationState.ENDED, MigrationState.DECLINED} and selection.outcome is None:
         status = "Stopped"
@@ -174,7 +175,7 @@ def _describe_certificate(
         response,
         names=selection.names,
         selected=True,
-        reuses=selection.certificate_key if selection.reused_uid else "",
+        reuses=certificate_key if selection.reused_uid else "",
         certificate_id=certificate.key if certificate and selection.order is OrderState.ISSUED else "",
         order=selection.order,
         outcome=selection.outcome,

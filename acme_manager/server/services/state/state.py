@@ -45,6 +45,7 @@ from acme_manager.server.services.state.loading import CertificateLoadProgress
 from acme_manager.server.services.state.serials import SerialIndex
 from acme_manager.server.services.state.tables import (
     CertificateAccessIndex,
+    LazyCertificateIndex,
     ReplicatedTable,
     SharedMapRecords,
     unavailable_as_outcome_unknown,
@@ -78,6 +79,7 @@ class ClusterState:
         )
         self.certificates = ReplicatedTable(certificate_entries)
         self.access_index = CertificateAccessIndex(self.certificates)
+        self.uid_index = LazyCertificateIndex(self.certificates, lambda certificate: [certificate.ref.uid])
         self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)

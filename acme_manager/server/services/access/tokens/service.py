@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -17,7 +18,7 @@ from acme_manager.common.config.model import ApiKey
 from acme_manager.common.errors import Conflict, NotAuthenticated, TokenNotFound
 from acme_manager.common.util.concurrency import KeyedLocks
 from acme_manager.domain.access.agent_secret import is_rotation_due, rotate_if_due
-from acme_manager.domain.access.binding import CertificateBinding
+from acme_manager.domain.access.binding import BindingGrant, CertificateBinding
 from acme_manager.domain.access.origin import (
     SSO_ACTOR_PREFIX,
     UNKNOWN_ADMINISTRATOR,
@@ -73,6 +74,8 @@ from acme_manager.server.services.access.users.store import UserDirectory
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
+
+_BindingChange = Callable[[CertificateBinding], CertificateBinding | None]
 
 
 class Tokens:
@@ -250,14 +253,20 @@ class Tokens:
             return token
 
     async def grant_certificates(
-        self, token_id: str, certificates: Sequence[Certificate], *origins: CredentialOrigin
+        self,
+        token_id: str,
+        certificates: Sequence[Certificate],
+        *origins: CredentialOrigin,
+        grants_by_uid: Mapping[str, Sequence[BindingGrant]] | None = None,
     ) -> Token:
         """Give a host's token access to certificates, record the people who grant them, and return the token.
 
-        Raises TokenNotFound, StorageUnavailable, StorageDenied.
+        The new bindings record `grants_by_uid`. Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
+            bound_uids = {binding.uid for binding in token.bindings}
+            new_grants = {uid: grants for uid, grants in (grants_by_uid or {}).items() if uid not in bound_uids}
             names, issuers = build_token_patterns(*certificates)
             if self.support.cluster_supports_format(formats.OFFBOARDED_USERS):
                 enrolled_by = _merge_unique(token.provenance.enrolled_by, tuple(origin.creator for origin in origins))
@@ -272,8 +281,30 @@ class Tokens:
                 token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))
             if token.has_copied_patterns:  # a token of an earlier release matches by name until it is bound
                 token = token.with_added_certificates(certificate.ref for certificate in certificates)
+            token = self._apply_grant_change(
+                lambda binding: binding.with_grants(new_grants.get(binding.uid, binding.grants)), token
+            )
             await self._writer.update_keeping_secret(token, version)
             return token
+
+    async def add_further_grants(self, token_id: str, grants_by_uid: Mapping[str, Sequence[BindingGrant]]) -> None:
+        """Record that further commands need existing bindings. Raises the errors of `grant_certificates`."""
+        await self.change_grants(
+            token_id, lambda binding: binding.with_further_grants(grants_by_uid.get(binding.uid, ()))
+        )
+
+    async def change_grants(self, token_id: str, change: _BindingChange) -> None:
+        """Change or remove each binding, and store any difference. Raises the errors of `grant_certificates`."""
+        token = self.get_token(token_id)
+        if self._apply_grant_change(change, token).bindings != token.bindings:
+            await self.change_keeping_secret(token_id, partial(self._apply_grant_change, change))
+
+    def _apply_grant_change(self, change: _BindingChange, token: Token) -> Token:
+        """Return a token with changed bindings, which have grants only if every node preserves that field."""
+        token = token.with_changed_bindings(change)
+        if self.support.cluster_supports_format(formats.BINDING_GRANTS):
+            return token
+        return token.with_changed_bindings(lambda binding: binding.with_grants(()))
 
     async def change_keeping_secret(self, token_id: str, change: Callable[[Token], Token]) -> None:
         """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificates`."""

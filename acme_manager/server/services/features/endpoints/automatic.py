@@ -19,7 +19,6 @@ from acme_manager.server.services.features.endpoints.registry import EndpointReg
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
-from acme_manager.server.services.state.tables import LazyCertificateIndex
 
 _log = structlog.get_logger(__name__)
 
@@ -46,7 +45,6 @@ class AutomaticEndpointUpdater:
         self._reports = reports
         self._rechecks = rechecks
         self._check_requested = check_requested
-        self._by_uid = LazyCertificateIndex(deps.state.certificates, lambda certificate: [certificate.ref.uid])
         self._site_hashes: dict[str, int] = {}  # by host key
         self._held_certificate_keys = set[str]()  # of the certificates that a host had at the last plan
         self._change_count = 0
@@ -123,7 +121,7 @@ class AutomaticEndpointUpdater:
         certificate = self._deps.state.certificates.get(name.certificate)
         if certificate is not None and certificate.ref.uid == name.certificate_uid:
             return certificate
-        return await self._by_uid.get_latest(name.certificate_uid) if name.certificate_uid else None
+        return await self._deps.state.uid_index.get_latest(name.certificate_uid) if name.certificate_uid else None
 
     async def _store(self, stored: Mapping[str, MonitoredName], planned: Mapping[str, MonitoredName]) -> None:
         """Write the differences. Deletions come last, so that an interrupted transfer loses no name."""

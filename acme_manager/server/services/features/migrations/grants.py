@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 
 import attrs
 from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.domain.access.binding import BindingGrant, CertificateBinding
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
@@ -18,6 +20,7 @@ from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
@@ -31,12 +34,16 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class MigrationGrants:
-    """Changes the token of a migration's host. Runs on the leader, and every request can be repeated."""
+    """Changes the token of a migration's host. Runs on the leader, and every request can be repeated.
+
+    The token's bindings record which selections need them. See docs/internals/identities.md.
+    """
 
     deps: NodeDeps
     store: MigrationStore
     rights: MigrationRights
     orders: MigrationOrders
+    legacy: LegacyGrants
     enrollment: HostEnrollment
     tokens: Tokens
     deletion: DeletionService
@@ -49,43 +56,49 @@ class MigrationGrants:
         Raises AccessDenied, Conflict and storage errors.
         """
         async with self.store.lock(migration_id) as migration, self.tokens.track_change():
-            certificates = self._list_authorized_certificates(migration)
+            issued = self._find_authorized_certificates(migration)
             known_token = self.deps.state.tokens.get(migration.token_id)
             sent_id = host.token.id if host.token else ""
             if known_token is not None and _is_created_by(migration, known_token):
                 bearer = ""
                 if sent_id != known_token.id:
                     known_token, bearer = await self._replace_lost_secret(known_token)
-                return await self._extend_token(migration, EnrollingHost(host.name, known_token), certificates), bearer
+                return await self._extend_token(migration, EnrollingHost(host.name, known_token), issued), bearer
             if known_token is not None and sent_id != known_token.id:
                 raise _build_other_token_error(known_token)
             if host.needs_new_token(migration.owner):
-                return await self._create_token(migration, host, certificates)
-            return await self._extend_token(migration, host, certificates), ""
+                return await self._create_token(migration, host, issued)
+            return await self._extend_token(migration, host, issued), ""
 
-    def _list_authorized_certificates(self, migration: Migration) -> list[Certificate]:
+    def _find_authorized_certificates(self, migration: Migration) -> dict[Selection, Certificate]:
         self.rights.get_caller(migration)
-        certificates = {}
+        issued = {}
         for selection in migration.selections:
             certificate = self.rights.find_certificate(migration, selection)
             if certificate is not None and selection.order is OrderState.ISSUED:
                 self.rights.authorize_key(migration, certificate)
-                certificates[certificate.key] = certificate
-        if not certificates:  # a token without certificates and patterns could read everything
+                issued[selection] = certificate
+        if not issued:  # a token without certificates and patterns could read everything
             raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
-        return list(certificates.values())
+        return issued
 
     async def _create_token(
-        self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
+        self, migration: Migration, host: EnrollingHost, issued: Mapping[Selection, Certificate]
     ) -> tuple[Token, str]:
         origin = migration.creator.origin
         confirmer = require_confirmer(migration).origin
-        granted_keys = tuple(certificate.key for certificate in certificates if not host.can_read(certificate))
+        certificates = _list_distinct(issued.values())
+        added = {selection: certificate for selection, certificate in issued.items() if not host.can_read(certificate)}
+        grants_by_uid = _build_grants_by_uid(migration, added)
+        migration = self.legacy.add(migration, added)
         new_token = self.enrollment.creating_host_token(host, migration.owner, certificates, origin, migration.id)
         async with new_token as (token, bearer):
             if confirmer.creator != origin.creator:  # either person may have run the command
                 await self.tokens.grant_certificates(token.id, certificates, confirmer)
-            await self.store.save(replace(migration, token_id=token.id, granted_keys=granted_keys))
+            await self.tokens.change_grants(
+                token.id, lambda binding: binding.with_grants(grants_by_uid.get(binding.uid, ()))
+            )
+            await self.store.save(replace(migration, token_id=token.id))
         return token, bearer
 
     async def _replace_lost_secret(self, token: Token) -> tuple[Token, str]:
@@ -95,22 +108,24 @@ class MigrationGrants:
         return await self.tokens.rotate_secret(token.id, origin=token.origin)
 
     async def _extend_token(
-        self, migration: Migration, host: EnrollingHost, certificates: Sequence[Certificate]
+        self, migration: Migration, host: EnrollingHost, issued: Mapping[Selection, Certificate]
     ) -> Token:
         assert host.token is not None
         # The host has had each certificate with a result. If that access is gone, a person has removed it.
-        open_keys = {selection.certificate_key for selection in migration.selections if selection.outcome is None}
-        missing = [
-            certificate
-            for certificate in certificates
-            if certificate.key in open_keys and self.enrollment.needs_grant(host, certificate)
-        ]
-        granted_keys = {*migration.granted_keys, *(certificate.key for certificate in missing)}
-        await self.store.save(replace(migration, token_id=host.token.id, granted_keys=tuple(sorted(granted_keys))))
+        pending = {selection: certificate for selection, certificate in issued.items() if selection.outcome is None}
+        missing = {
+            selection: certificate
+            for selection, certificate in pending.items()
+            if self.enrollment.needs_grant(host, certificate)
+        }
+        await self.store.save(replace(self.legacy.add(migration, missing), token_id=host.token.id))
+        grants_by_uid = _build_grants_by_uid(migration, pending)
+        await self.tokens.add_further_grants(host.token.id, grants_by_uid)
         if not missing:
             return host.token
         origins = (migration.creator.origin, require_confirmer(migration).origin)
-        return await self.tokens.grant_certificates(host.token.id, missing, *origins)
+        certificates = _list_distinct(missing.values())
+        return await self.tokens.grant_certificates(host.token.id, certificates, *origins, grants_by_uid=grants_by_uid)
 
     async def record_results(
         self, migration_id: str, results: Sequence[SwitchResult]
@@ -123,34 +138,18 @@ class MigrationGrants:
             self.rights.require_unrevoked_host(stored)
             reported = [self._apply_result(stored, result) for result in results]
             migration = stored.with_selections(reported)
-            kept_keys = {selection.certificate_key for selection in migration.selections if not selection.is_abandoned}
-            kept_keys |= await self._find_keys_reused_after_failure(migration, reported)
-            abandoned = [selection for selection in reported if selection.certificate_key not in kept_keys]
-            migration = await self._remove_grants(migration, {selection.certificate_key for selection in abandoned})
+            abandoned = [
+                selection for selection in migration.selections if selection.is_abandoned and selection in reported
+            ]
+            if abandoned and migration.token_id:
+                migration = await self._withdraw_grants(migration, abandoned)
             for selection in abandoned:
                 await self._delete_unused_certificate(migration, selection)
             token = self.deps.state.tokens.get(migration.token_id)
-            if kept_keys or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
+            is_in_use = not all(selection.is_abandoned for selection in migration.selections)
+            if is_in_use or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
                 return await self.store.save(migration), None
             return await self.store.save(replace(migration, token_id="")), token
-
-    async def _find_keys_reused_after_failure(self, migration: Migration, reported: Sequence[Selection]) -> set[str]:
-        """Return the certificate keys of failed switches that another migration of the same host has taken over.
-
-        The grant still belongs to `migration`, so an undo of only the other migration doesn't remove the access.
-        """
-        failed_keys = {
-            selection.certificate_key for selection in reported if selection.outcome is SwitchOutcome.NOT_MIGRATED
-        }
-        if failed_keys.isdisjoint(migration.granted_keys):
-            return set()
-        return failed_keys.intersection(
-            selection.certificate_key
-            for other in await self.store.list_of_owner(migration.owner)
-            if other.id != migration.id and other.token_id == migration.token_id
-            for selection in other.selections
-            if selection.reused_uid and selection.order is OrderState.ISSUED
-        )
 
     def _apply_result(self, migration: Migration, result: SwitchResult) -> Selection:
         if result.outcome not in set(SwitchOutcome):
@@ -169,16 +168,23 @@ class MigrationGrants:
     def _has_certificates(self, token: Token) -> bool:
         return not token.has_copied_patterns or any(map(self.deps.state.certificates.get, token.certificates))
 
-    async def _remove_grants(self, migration: Migration, abandoned_keys: set[str]) -> Migration:
-        removed_keys = abandoned_keys.intersection(migration.granted_keys)
-        if not removed_keys:
-            return migration
+    async def _withdraw_grants(self, migration: Migration, abandoned: Sequence[Selection]) -> Migration:
+        """Withdraw the grants of abandoned selections, which removes the bindings that no other command needs."""
+        is_converted = self.legacy.is_obsolete
+        legacy_grants = await self.legacy.derive_grants(migration, abandoned)
 
-        def remove_bindings(token: Token) -> Token:
-            return token.without_bindings(lambda binding: binding.key in removed_keys)
+        def withdraw(stored: CertificateBinding) -> CertificateBinding | None:
+            binding = stored.with_grants(stored.grants or legacy_grants.get(stored.uid, ()))
+            for selection in abandoned:
+                is_undone = selection.outcome is SwitchOutcome.UNDONE
+                remaining = binding.withdraw_grant(migration.build_grant(selection), is_undone=is_undone)
+                if remaining is None:
+                    return None
+                binding = remaining
+            return binding
 
-        await self.tokens.change_keeping_secret(migration.token_id, remove_bindings)
-        return replace(migration, granted_keys=tuple(key for key in migration.granted_keys if key not in removed_keys))
+        await self.tokens.change_grants(migration.token_id, withdraw)
+        return self.legacy.prune(migration, is_converted=is_converted)
 
     async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
         """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""
@@ -189,7 +195,13 @@ class MigrationGrants:
             await self.deletion.delete(certificate.id, revoke=False, actor=SYSTEM_ACTOR)
 
     async def _has_other_users(self, migration: Migration, certificate: Certificate) -> bool:
-        """Return True if another token, host or client has the certificate. Planned uses and endpoints don't count."""
+        """Return True if another selection, token, host or client has the certificate.
+
+        Planned uses and endpoints don't count.
+        """
+        for selection in migration.selections:
+            if not selection.is_abandoned and self.rights.find_certificate(migration, selection) == certificate:
+                return True
         bound_tokens = await self.deps.references.find_records(
             Relation.TOKEN_BOUND_TO_CERTIFICATE, certificate.ref.uid, self.deps.state.tokens
         )
@@ -203,6 +215,20 @@ class MigrationGrants:
             if is_other:
                 return True
         return False
+
+
+def _list_distinct(certificates: Iterable[Certificate]) -> list[Certificate]:
+    """Return each certificate once. Identical selections share a certificate."""
+    return list({certificate.key: certificate for certificate in certificates}.values())
+
+
+def _build_grants_by_uid(
+    migration: Migration, issued: Mapping[Selection, Certificate]
+) -> Mapping[str, Sequence[BindingGrant]]:
+    grants_by_uid = defaultdict[str, list[BindingGrant]](list)
+    for selection, certificate in issued.items():
+        grants_by_uid[certificate.ref.uid].append(migration.build_grant(selection))
+    return grants_by_uid
 
 
 def _is_created_by(migration: Migration, token: Token) -> bool:

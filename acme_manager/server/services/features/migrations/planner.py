@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
-from acme_manager.domain.hosts.migration import OrderState, ProposedCertificate
+from acme_manager.domain.hosts.migration import ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import PreflightResult
@@ -225,10 +225,10 @@ class MigrationPlanner:
         """Return the migration with new IDs for the planned certificates whose IDs other certificates have taken."""
         for key in dict.fromkeys(selection.certificate_key for selection in migration.selections):
             certificate = self.deps.state.certificates.get(key)
-            if certificate is None or migration.has_ordered(certificate) or key in migration.granted_keys:
+            if certificate is None or migration.has_ordered(certificate):
                 continue
             sharing = [selection for selection in migration.selections if selection.certificate_key == key]
-            if not any(selection.reused_uid or selection.order is OrderState.ORDERING for selection in sharing):
+            if all(selection.can_get_other_id for selection in sharing):
                 new_key = self._find_unused_key(migration, sharing[0].names)
                 moved = [replace(selection, certificate_key=new_key) for selection in sharing]
                 migration = migration.with_selections(moved)

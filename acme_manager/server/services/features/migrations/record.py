@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
 import msgspec
@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.paging import SortKey
+from acme_manager.domain.access.binding import BindingGrant
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.hosts.migration import (
@@ -40,7 +41,10 @@ class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A selected certificate and its progress. `key` is the proposal's key, and `certificate_key` the server's."""
+    """A selected certificate and its progress.
+
+    `key` is the proposal's key. `certificate_key` is where the certificate is ordered or reused, and follows no rename.
+    """
 
     key: str
     names: tuple[str, ...]
@@ -58,13 +62,20 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def certificate_id(self) -> CertificateId:
-        """The ID of the existing or future certificate."""
+        """The ID under which the certificate is ordered or reused."""
         return CertificateId.from_key(self.certificate_key)
 
     @property
     def is_abandoned(self) -> bool:
         """Whether the host has reported that it does not use the certificate."""
         return self.outcome in {SwitchOutcome.NOT_MIGRATED, SwitchOutcome.UNDONE}
+
+    @property
+    def can_get_other_id(self) -> bool:
+        """Whether neither an order nor the host depends on the ID, so that the next order can use another ID."""
+        if self.reused_uid or self.order is OrderState.ORDERING:
+            return False
+        return not self.issued_uid or self.is_abandoned
 
 
 class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -89,7 +100,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     selections: tuple[Selection, ...] = ()
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
-    granted_keys: tuple[str, ...] = ()  # of the certificates that this migration has added to the token
+    legacy_grants: tuple[str, ...] = msgspec.field(default=(), name="granted_keys")  # only for `legacy_grants.py`
 
     @property
     def creator(self) -> InstallCommandCreator:
@@ -195,13 +206,10 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
                 return selection
         raise InvalidRequest(f"nobody has confirmed the certificate '{key}': send only selected certificates")
 
-    def with_current_keys(self, key_by_uid: Mapping[str, str]) -> Migration:
-        """Return the migration with the keys that its issued certificates have after any renames."""
-        issued = [selection for selection in self.selections if selection.issued_uid in key_by_uid]
-        new_keys = {selection.certificate_key: key_by_uid[selection.issued_uid] for selection in issued}
-        moved = (replace(selection, certificate_key=key_by_uid[selection.issued_uid]) for selection in issued)
-        granted_keys = tuple(new_keys.get(key, key) for key in self.granted_keys)
-        return replace(self.with_selections(moved), granted_keys=granted_keys)
+    def build_grant(self, selection: Selection) -> BindingGrant:
+        """Return what a binding records about a selection. Selections keep their order after the confirmation."""
+        keys = [listed.key for listed in self.selections]
+        return BindingGrant(migration_id=self.id, position=keys.index(selection.key))
 
     def with_selections(self, changed: Iterable[Selection]) -> Migration:
         """Return the migration with new versions of some selections."""

@@ -77,11 +77,16 @@ class MigrationRights:
         return MigrationState.ENDED if self.explain_early_end(migration) else migration.state
 
     def find_certificate(self, migration: Migration, selection: Selection) -> Certificate | None:
-        """Return the certificate of a selection, if it exists as it was confirmed."""
-        certificate = self.state.certificates.get(selection.certificate_key)
+        """Return the certificate of a selection, if it exists as it was confirmed. A rename changes nothing."""
+        certificate = self.find_issued(migration, selection) or self.state.certificates.get(selection.certificate_key)
         if certificate and is_shareable(certificate) and migration.is_confirmed_certificate(selection, certificate):
             return certificate
         return None
+
+    def find_issued(self, migration: Migration, selection: Selection) -> Certificate | None:
+        """Return the certificate that a selection's order has yielded, unless that was deleted or transferred."""
+        certificates = reversed(self.state.uid_index.find_prepared(selection.issued_uid))
+        return next((certificate for certificate in certificates if certificate.owner == migration.owner), None)
 
     def authorize_key(self, migration: Migration, certificate: Certificate) -> None:
         """Raise AccessDenied or Conflict unless the confirming person could install this certificate on a host."""

@@ -54,11 +54,14 @@ HOST_MIGRATIONS = Declaration[Migration](
 
 
 class MigrationStore:
-    """Reads migrations on any node, and changes them on the leader. Methods that wait raise storage errors."""
+    """Reads migrations on any node, and changes them on the leader. Methods that wait raise storage errors.
+
+    Reading a stored migration builds the index by which `MigrationRights` finds its certificates without waiting.
+    """
 
     def __init__(self, deps: NodeDeps, invitations: InvitationStore) -> None:
         self._clock = deps.clock
-        self._tokens = deps.state.tokens
+        self._uid_index = deps.state.uid_index
         self._invitations = invitations
         self._entries = deps.collections.open(HOST_MIGRATIONS)
         self._index = MigrationIndex(self._entries.stored, deps.clock)
@@ -83,7 +86,8 @@ class MigrationStore:
         if INVITATION_ID_PATTERN.fullmatch(migration_id) and not is_known_missing:
             migration = await self._entries.stored.read(migration_id)
             if migration is not None and not HOST_MIGRATIONS.is_expired(migration, self._clock.now()):
-                return self._follow_renames(migration)
+                await self._uid_index.ensure_built()
+                return migration
         try:
             invitation = await self._invitations.get_invitation(migration_id)
         except NotFound:
@@ -94,12 +98,6 @@ class MigrationStore:
             return None
         migration = msgspec.json.decode(invitation.record[MIGRATION_FIELD], type=Migration)
         return replace(migration, is_declined=invitation.is_cancelled)
-
-    def _follow_renames(self, migration: Migration) -> Migration:
-        """Take the certificates' current keys from the host's token, which every rename updates."""
-        token = self._tokens.get(migration.token_id)
-        bindings = token.bindings if token else ()
-        return migration.with_current_keys({binding.uid: binding.key for binding in bindings if binding.uid})
 
     async def get(self, migration_id: str) -> Migration:
         """Return a migration in any state. Raises NotFound."""
@@ -119,7 +117,9 @@ class MigrationStore:
         """Return the current migrations in the order of their summaries, without those that have expired since."""
         migration_ids = [summary.id for summary in summaries]
         migrations = await map_concurrently(self._index.read, migration_ids, max_concurrency=MAX_CONCURRENT_READS)
-        return [self._follow_renames(migration) for migration in migrations if migration is not None]
+        if migrations:
+            await self._uid_index.ensure_built()
+        return [migration for migration in migrations if migration is not None]
 
     async def list_of_owner(self, owner: str, host: str | None = None) -> list[Migration]:
         """Return an owner's migrations that have a proposal, optionally only those of one host."""

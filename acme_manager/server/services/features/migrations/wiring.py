@@ -9,6 +9,7 @@ from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
+from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.rights import MigrationRights
@@ -64,6 +65,7 @@ def build_migration_services(
         store=store,
         rights=rights,
         orders=orders,
+        legacy=LegacyGrants(store=store, rights=rights, tokens=access.tokens),
         enrollment=enrollment,
         tokens=access.tokens,
         deletion=core.certificates.deletion,

@@ -32,6 +32,7 @@ from acme_manager.common.errors import (
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.binding import INSTALL_COMMAND_GRANT
 from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.invitation_code import InvitationCode
@@ -213,6 +214,8 @@ class HostEnrollment:
                 await self.invitations.redeem_invitation(invitation, by)
             return token, bearer
         needs_grant = certificate is not None and self.needs_grant(host, certificate)
+        if certificate is not None:
+            await self.tokens.add_further_grants(host.token.id, {certificate.ref.uid: [INSTALL_COMMAND_GRANT]})
         await self.invitations.redeem_invitation(invitation, by)
         if not needs_grant:
             return host.token, ""

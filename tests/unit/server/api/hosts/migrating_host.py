@@ -76,6 +76,11 @@ class MigratingHost:
     async def report(self, outcome, *keys):
         return await self.send("results", results=[{"key": key, "outcome": outcome} for key in keys])
 
+    async def release(self, uid: str) -> None:
+        """Give up a certificate, as `service remove` does."""
+        body = {"uids": [uid], "host": self.name}
+        await _read(await self.client.post("/api/v1/token/self/release", json=body, headers=self.headers), 204)
+
     async def list_readable(self) -> list[str]:
         response = await self.client.get("/api/v1/certificate/metadata", headers=self.headers)
         return sorted(
@@ -89,6 +94,29 @@ class MigratingHost:
     async def decide(self, decision, expect=200, **body):
         path = f"/api/v1/migrations/{self.id}/{decision}"
         return await _read(await self.client.post(path, json=body, headers=self.admin_headers), expect)
+
+
+async def start_confirmed(api, *names, bearer=""):
+    host = await MigratingHost.create(api.client, names=names)
+    host.bearer = bearer
+    await host.submit(*map(propose, names))
+    return host
+
+
+async def install(api, *names, bearer=""):
+    host = await start_confirmed(api, *names, bearer=bearer)
+    await host.order(*names)
+    await host.fetch_token()
+    return host
+
+
+def list_domains(api):
+    return sorted(certificate.domain for certificate in api.harness.state.certificates.records())
+
+
+async def rename(api, old_id, new_id):
+    body = {"id": old_id, "new_id": new_id}
+    await _read(await api.client.post("/api/v1/certificate/rename", json=body, headers=ADMIN), 200)
 
 
 async def _read(response, status):

@@ -23,28 +23,14 @@ from tests.unit.server.api.hosts.migrating_host import (
     SHOP,
     UNFORWARDED,
     MigratingHost,
+    install,
+    list_domains,
     make_lookup,
     propose,
+    rename,
+    start_confirmed,
 )
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, token_params
-
-
-async def start_confirmed(api, *names, bearer=""):
-    host = await MigratingHost.create(api.client, names=names)
-    host.bearer = bearer
-    await host.submit(*map(propose, names))
-    return host
-
-
-async def install(api, *names, bearer=""):
-    host = await start_confirmed(api, *names, bearer=bearer)
-    await host.order(*names)
-    await host.fetch_token()
-    return host
-
-
-def list_domains(api):
-    return sorted(certificate.domain for certificate in api.harness.state.certificates.records())
 
 
 @pytest.mark.exhaustive
@@ -258,10 +244,43 @@ async def test_undo_takes_back_a_renamed_certificate():
         host = await install(api, SHOP, BLOG)
         for old_id, new_id in ((f"alice/test/{BLOG}", "alice/news"), ("alice/news", "alice/journal")):
             await host.report("migrated", SHOP, BLOG)
-            await api.client.post("/api/v1/certificate/rename", json={"id": old_id, "new_id": new_id}, headers=ADMIN)
+            await rename(api, old_id, new_id)
         assert await host.list_readable() == ["journal", SHOP]
         await host.report("undone", BLOG)
         assert (await host.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
+
+
+async def test_undo_deletes_a_renamed_certificate_that_the_host_has_released():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await install(api, SHOP, BLOG)
+        await host.report("migrated", SHOP, BLOG)
+        await rename(api, f"alice/test/{BLOG}", "alice/news")
+        await host.release(api.harness.state.certificates.get("alice/news").ref.uid)
+        await host.report("undone", BLOG)
+        assert list_domains(api) == [SHOP]
+
+
+async def test_undo_keeps_a_certificate_that_another_owner_has_taken_over():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await install(api, SHOP, BLOG)
+        await api.harness.tokens.create_token(token_params(username="bob"))
+        body = {"names": [BLOG], "to": "bob"}
+        await api.client.post("/api/v1/operations/transfer", json=body, headers=ADMIN)
+        await host.report("undone", BLOG)
+        assert api.harness.state.certificates.get(f"bob/test/{BLOG}")
+
+
+async def test_identical_selections_keep_their_certificate_until_both_are_undone():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await MigratingHost.create(api.client, names=[SHOP, BLOG])
+        await host.submit(propose(SHOP), propose(BLOG), propose(BLOG, key="copy"))
+        await host.order(SHOP, BLOG)
+        await host.order("copy")
+        await host.fetch_token()
+        await host.report("undone", BLOG)
+        assert await host.list_readable() == [BLOG, SHOP]
+        await host.report("undone", "copy")
+        assert list_domains(api) == [SHOP]
 
 
 async def test_host_does_not_regain_a_certificate_that_was_removed_from_its_token():
@@ -389,5 +408,5 @@ async def test_failure_keeps_the_certificate_that_a_newer_migration_uses():
         await newer.report("migrated", SHOP)
         await older.report("not_migrated", SHOP, BLOG)
         assert (await newer.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
-        await older.report("undone", SHOP)
-        assert not list_domains(api)
+        await newer.report("undone", SHOP)
+        assert (await newer.list_readable(), list_domains(api)) == ([], [SHOP])
