@@ -11,7 +11,8 @@ import trio
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.run.runner import AgentRunner
-from acme_manager.agent.setup.inventory.readers import find_readers
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 
 _HOST_ROOT = Path("/")
 
@@ -23,9 +24,10 @@ def delete_certificates(runner: AgentRunner, names: Sequence[str]) -> int:
 
 
 def list_possible_uses(root: Path, agent_config: Path, paths: Collection[Path]) -> Sequence[str]:
-    """Return the readers of the files that exist, and a timeout of the search.
+    """Return the readers that would fail without the existing files, and a timeout of the search.
 
     For a web server whose sites can't be read, the text search has to suffice, because `delete` has no `--force`.
     """
-    search = find_readers(root, agent_config, list(filter(os.path.exists, paths)))
+    survey = HostSurvey(AgentInstallation(root), agent_config)
+    search = survey.find_readers(list(filter(os.path.exists, paths)), only_direct=True)
     return [*search.readers, *search.timeouts]

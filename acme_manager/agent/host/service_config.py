@@ -43,6 +43,9 @@ def find_config_file_referencing(files: Iterable[Path]) -> str:
     """Return the first configuration file that refers to one of `files` outside comments; "" if none does.
 
     If the search times out, a reference is assumed, and the result is `SEARCH_TIMED_OUT`.
+
+    This guard of the agent's service looks only for these exact paths, because it runs with each installation.
+    Commands ask `HostSurvey.find_readers`, which also reads web servers, scripts and processes.
     """
     paths = [os.fsencode(file) for file in files if file.exists()]
     if not paths:

@@ -19,7 +19,6 @@ from acme_manager.agent.setup.agent_files import (
 from acme_manager.agent.setup.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.inventory import acme_sh, certbot
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate
-from acme_manager.agent.setup.inventory.readers import describe_readers
 from acme_manager.agent.setup.inventory.renewals import (
     find_replaced_certificates,
     is_stopped_certbot_renewal,
@@ -27,7 +26,7 @@ from acme_manager.agent.setup.inventory.renewals import (
     resume_renewals,
 )
 from acme_manager.agent.setup.inventory.served import find_serving_ports, read_installed_leaves
-from acme_manager.agent.setup.inventory.survey import SEARCH_INCOMPLETE, HostSurvey
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -153,7 +152,7 @@ def resume_needed_renewals(places: AgentInstallation) -> Sequence[str]:
     survey = HostSurvey(places)
     lines = list[str]()
     for certificate in survey.client_certificates:
-        if certificate.renewal_file in stopped and survey.select_references(certificate, survey.references):
+        if certificate.renewal_file in stopped and survey.find_readers(certificate).may_be_in_use:
             failures = resume_renewals([certificate.renewal_file])
             lines += failures or [f"certbot renews its certificate {certificate.name} again."]
     return lines
@@ -172,16 +171,16 @@ def _plan_stops(places: AgentInstallation, survey: HostSurvey, certificates: Seq
     installed_names = _list_installed_names(places)
     stops = []
     for certificate in certificates:
+        search = survey.find_readers(certificate)
         obstacles = [
             *(f"Port {port} serves the certificate." for port in ports.by_file.get(certificate.file, ())),
-            *describe_readers(survey.select_references(certificate, survey.references), survey.web_servers),
+            *search.readers,
+            *(f"Other readers are unknown, because {timeout}." for timeout in search.timeouts),
         ]
-        if not survey.is_complete:
-            obstacles.append(f"Other readers are unknown, because {SEARCH_INCOMPLETE}.")
         warnings = [
             f"{user.location} still names the old files, but no site includes that file. Change its paths before you "
             "use the file again."
-            for user in survey.list_users(survey.select_references(certificate, survey.leftovers))
+            for user in survey.list_users(search.leftovers)
         ]
         other_names = [name for name in certificate.names if not is_name_covered(installed_names, name)]
         if other_names:

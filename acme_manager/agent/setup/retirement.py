@@ -20,7 +20,7 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.readers import find_readers
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -43,7 +43,7 @@ class Retirement:
 
     def require_no_readers(self, edits: Sequence[ConfigFileEdit], *, force: bool) -> Sequence[str]:
         """Raise Conflict if a service may read the files after the web servers' edits. `force` returns a warning."""
-        search = find_readers(self.places.path.absolute(), self.places.config, self.paths, edits)
+        search = HostSurvey(self.places).find_readers(self.paths, edits)
         problems = [*self.problems, *search.timeouts, *search.unreadable_web_servers]
         if search.readers:
             reason = "these services read files that would no longer be renewed"

@@ -182,7 +182,7 @@ async def test_search_timeout_keeps_the_files_and_blames_no_service(
     host.configure(OWN, INSTALL)
     await run_actions(host)
     host.configure(OWN)
-    monkeypatch.setattr("acme_manager.agent.setup.inventory.readers.search_references", lambda *_: ([], False))
+    monkeypatch.setattr("acme_manager.agent.setup.inventory.survey.search_settings", lambda *_: ([], False))
     monkeypatch.setattr("acme_manager.agent.run.inspection.find_config_file_referencing", lambda _: SEARCH_TIMED_OUT)
     assert "timed out: the next run searches again" in (await host.run()).problems[0]
     assert await host.delete("shared") == INCOMPLETE

@@ -12,11 +12,12 @@ import msgspec
 from cryptography import x509
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.file_sets import is_part_of_renewal
 from acme_manager.agent.setup.inventory.host_files import is_chain_only, read_chain
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
 from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
-from acme_manager.agent.setup.inventory.survey import HostSurvey, is_part_of_renewal
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -57,7 +58,11 @@ class _UsedCertificate:
 
 def take_inventory(places: AgentInstallation) -> HostInventory:
     """Find the host's unmanaged certificates and its sites without a certificate. Raises ConfigInvalid."""
-    survey = HostSurvey(places)
+    return build_inventory(HostSurvey(places))
+
+
+def build_inventory(survey: HostSurvey) -> HostInventory:
+    """Return the inventory of a host that has been surveyed. Raises ConfigInvalid."""
     trust = TrustStore(read_trusted_roots(None))
     problems = list(survey.problems)
     mod_md_names = sorted(name for sites in survey.web_servers for name in sites.mod_md_names)
@@ -102,16 +107,17 @@ def find_trusted_file(places: AgentInstallation, names: Sequence[str], own_files
 def _list_used_certificates(survey: HostSurvey) -> Iterator[_UsedCertificate]:
     attributed = set[PathReference]()
     for certificate in survey.client_certificates:
-        references = survey.select_references(certificate, survey.references)
+        references = survey.find_readers(certificate).references
         attributed.update(references)
         references = [reference for reference in references if not is_chain_only(reference.real_path)]
         if references:
             yield _UsedCertificate(Path(certificate.file), references, certificate)
-    for reference in survey.references:
+    for reference in survey.list_unmanaged_references():
         is_placeholder = reference.real_path.name in PLACEHOLDER_FILE_NAMES
         if reference in attributed or is_placeholder or not survey.read_chain(reference.path):
             continue
-        if not any(is_part_of_renewal(reference, certificate) for certificate in survey.client_certificates):
+        location = Path(reference.user.location)
+        if not any(is_part_of_renewal(location, certificate) for certificate in survey.client_certificates):
             yield _UsedCertificate(reference.path, [reference])
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from acme_manager.agent.host.listeners import find_tcp_listeners
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_chain
-from acme_manager.agent.setup.inventory.references import PathReference, get_service_name, search_references
-from acme_manager.agent.setup.inventory.survey import is_below_any, list_managed_folders
+from acme_manager.agent.setup.inventory.references import PathReference, get_service_name
+from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.tls_probe.target import parse_probe_target
 
@@ -34,10 +34,10 @@ class _OldFileFinder:
     """Tells from a service's settings what a handshake can't: whether the service reads an export's folder."""
 
     def __init__(self, places: AgentInstallation, export_folder: Path) -> None:
-        self._references, _ = search_references(places.path.absolute())
+        survey = HostSurvey(places)
+        self._export_references = survey.find_readers([export_folder]).references
+        self._unmanaged_references = survey.list_unmanaged_references()
         self._listeners = find_tcp_listeners()
-        self._managed_folders = list_managed_folders(places)
-        self._export_folder = export_folder.resolve()
         files = filter(Path.is_file, list_matching_paths(export_folder, "*"))
         self._exported_at = min((file.stat().st_mtime for file in files), default=0.0)
 
@@ -45,15 +45,17 @@ class _OldFileFinder:
         """Return the unmanaged file from which the service at a local port has the certificate with this serial."""
         listeners = [listener for listener in self._listeners if listener.port == port]
         services = {name for listener in listeners for name in (get_service_name(listener), listener.program)}
-        references = [
-            reference for reference in self._references if reference.user.service.partition(".")[0] in services
-        ]
-        if any(reference.real_path.is_relative_to(self._export_folder) for reference in references):
+
+        def is_of_service(reference: PathReference) -> bool:
+            return reference.user.service.partition(".")[0] in services
+
+        if any(map(is_of_service, self._export_references)):
             return None
+        references = filter(is_of_service, self._unmanaged_references)
         return next((reference for reference in references if self._is_old_file(reference.real_path, serial)), None)
 
     def _is_old_file(self, file: Path, serial: str) -> bool:
         chain = read_chain(file)
-        if not chain or f"{chain[0].serial_number:x}" != serial or is_below_any(file, self._managed_folders):
+        if not chain or f"{chain[0].serial_number:x}" != serial:
             return False
         return file.stat().st_ctime < self._exported_at  # the reload command may maintain a copy

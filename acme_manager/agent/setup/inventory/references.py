@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from threading import Event, Thread
 
@@ -12,7 +12,7 @@ import attrs
 
 from acme_manager.agent.host.listeners import TcpListener, find_tcp_listeners, read_process_file
 from acme_manager.agent.host.service_config import is_ignored_config_name
-from acme_manager.agent.setup.inventory.host_files import read_settings_text, strip_comment_lines
+from acme_manager.agent.setup.inventory.host_files import read_settings_text
 from acme_manager.agent.setup.inventory.jobs import list_job_scripts
 from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
 from acme_manager.agent.setup.inventory.model import FileUser
@@ -24,7 +24,7 @@ _APPLICATION_FOLDERS = ("opt", "srv")  # these can be huge, so only some files a
 _MAX_APPLICATION_DEPTH = 2
 _APPLICATION_SUFFIXES = (".cfg", ".conf", ".env", ".ini", ".properties", ".sh", ".toml", ".xml", ".yaml", ".yml")
 _CERTIFICATE_SUFFIXES = (".pem", ".crt", ".cer", ".cert", ".key", ".pfx")
-_RELEVANT_TEXT = r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates"
+_RELEVANT_TEXT = re.compile(r"\.(?:pem|crt|cer|key|pfx)|letsencrypt|/live|acme\.sh|lego|/certificates")
 _ABSOLUTE_PATH = re.compile(r"(?:(?<![\w.@+/*}-])|(?<=file://))(?P<path>/[\w.@+*-][\w.@+*/-]{0,1000})(?P<mount>:/)?")
 _APPENDED_OUTPUT = re.compile(r""">>[ \t]*["']?/[^\s;&|]*""")
 _POLICY_FOLDERS = frozenset({"apparmor.d", "selinux"})  # these name files without reading them
@@ -52,43 +52,43 @@ class PathReference:
         return Path(os.path.realpath(self.path))
 
 
-@attrs.frozen(kw_only=True, eq=False)
-class SearchScope:
-    """What a search covers besides the usual paths and places. The mappings' keys have their links resolved."""
+@attrs.frozen
+class ServiceSettings:
+    """A file, or the arguments of a process, with its `references` to paths that look like those of certificates."""
 
-    folders: Collection[str] = ()  # every path that contains one of these folders is a reference
-    service_by_file: Mapping[str, str] = attrs.field(factory=dict)  # further files to read, wherever they are
-    planned_texts: Mapping[str, str] = attrs.field(factory=dict)  # replace the files' present texts
-    relevant_text: re.Pattern[str] = attrs.field(init=False)
+    user: FileUser
+    references: Sequence[PathReference]
+    text: str = attrs.field(default="", repr=False)  # may contain secrets
 
-    @relevant_text.default
-    def _compile_relevant_text(self) -> re.Pattern[str]:
-        return re.compile("|".join([_RELEVANT_TEXT, *map(re.escape, self.folders)]))
-
-    def read_text(self, file: Path) -> str:
-        """Return a file's planned or present text, without comment lines."""
-        planned_text = self.planned_texts.get(os.path.realpath(file)) if self.planned_texts else None
-        return read_settings_text(file) if planned_text is None else strip_comment_lines(planned_text)
+    def list_references(self, folders: Collection[str]) -> Sequence[PathReference]:
+        """Return the `references`, and those to any other path that contains one of these folders."""
+        mentioned = [folder for folder in folders if folder in self.text]
+        if not mentioned:
+            return self.references
+        pattern = re.compile("|".join(map(re.escape, mentioned)))
+        return list(dict.fromkeys([*self.references, *_find_paths(self.text, self.user, pattern)]))
 
 
-_USUAL_SCOPE = SearchScope()
+def parse_settings(user: FileUser, text: str) -> ServiceSettings:
+    """Return the settings in a text without comment lines."""
+    return ServiceSettings(user, list(_find_paths(text, user, _RELEVANT_TEXT)), text)
 
 
-def search_references(root: Path, scope: SearchScope = _USUAL_SCOPE) -> tuple[Sequence[PathReference], bool]:
-    """Return the references, and whether the search has finished in time. A network drive can block forever."""
-    references = list[PathReference]()
+def search_settings(root: Path) -> tuple[Sequence[ServiceSettings], bool]:
+    """Return the host's settings, and whether the search has finished in time. A network drive can block forever."""
+    settings = list[ServiceSettings]()
     finished = Event()
 
     def search() -> None:
-        references.extend(_search_processes(root, scope))
-        references.extend(_search_files(root, scope))
+        settings.extend(_search_processes(root))
+        settings.extend(_search_files(root))
         finished.set()
 
     thread = Thread(target=search, daemon=True)
     thread.start()
     thread.join(SEARCH_TIMEOUT_SECONDS)
     is_complete = finished.is_set()
-    return list(references), is_complete
+    return list(settings), is_complete
 
 
 def has_running_processes(root: Path) -> bool:
@@ -101,26 +101,23 @@ def get_service_name(listener: TcpListener) -> str:
     return "postfix" if listener.program == "master" else str(listener)
 
 
-def _search_files(root: Path, scope: SearchScope) -> Iterator[PathReference]:
-    for path, service in sorted(scope.service_by_file.items()):
-        yield from _find_paths(scope.read_text(Path(path)), _build_user(service, path), scope)
+def _search_files(root: Path) -> Iterator[ServiceSettings]:
     mail_settings = read_effective_mail_settings(root)
     unread_scripts = set(list_job_scripts(root))
     for name in (*_CONFIG_FOLDERS, *_APPLICATION_FOLDERS):
         for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
             unread_scripts.discard(file)
-            if scope.service_by_file and os.path.realpath(file) in scope.service_by_file:
-                continue
             folder_name = file.relative_to(root / name).parts[0]
             service = file.name if folder_name.startswith(("systemd", "default", "sysconfig", "cron")) else folder_name
             is_script = name in _SCRIPT_FOLDERS or folder_name.startswith(("cron.", "crontab"))
             user = FileUser(service=service, location=str(file)) if is_script else _build_user(service, str(file))
             if not file.name.endswith(_CERTIFICATE_SUFFIXES):
-                yield from _find_paths(mail_settings.get(file, scope.read_text(file)), user, scope)
+                yield parse_settings(user, mail_settings.get(file, read_settings_text(file)))
             elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises
-                yield PathReference(file, user)  # the service may read the link by default, or by a relative path
+                # The service may read the link by default, or by a relative path.
+                yield ServiceSettings(user, [PathReference(file, user)])
     for script in sorted(unread_scripts):
-        yield from _find_paths(scope.read_text(script), FileUser(service=script.name, location=str(script)), scope)
+        yield parse_settings(FileUser(service=script.name, location=str(script)), read_settings_text(script))
 
 
 def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
@@ -135,28 +132,28 @@ def _list_files(top: Path, *, is_application_folder: bool) -> Iterator[Path]:
         yield from (Path(folder, name) for name in sorted(selected))
 
 
-def _search_processes(root: Path, scope: SearchScope) -> Iterator[PathReference]:
+def _search_processes(root: Path) -> Iterator[ServiceSettings]:
     if not has_running_processes(root):
         return
     for service, listener in {get_service_name(listener): listener for listener in find_tcp_listeners()}.items():
         if listener.service.container:
             user = FileUser(service=service, location="a mount", target="container")
-            for line in read_process_file(listener, "mountinfo").decode(errors="replace").splitlines():
-                yield PathReference(Path(line.split()[3]), user, is_mount=True)
+            lines = read_process_file(listener, "mountinfo").decode(errors="replace").splitlines()
+            yield ServiceSettings(user, [PathReference(Path(line.split()[3]), user, is_mount=True) for line in lines])
         elif not listener.network:
             settings = read_process_file(listener, "cmdline") + read_process_file(listener, "environ")
             words = settings.decode(errors="replace").split("\0")
             # A service that a hook has restarted inherits the hook's variables.
             text = "\n".join(word for word in words if not word.startswith(("RENEWED_", "PWD=", "OLDPWD=")))
-            yield from _find_paths(text, _build_user(service, "arguments or variables"), scope)
+            yield parse_settings(_build_user(service, "arguments or variables"), text)
 
 
 def _build_user(service: str, location: str) -> FileUser:
     return FileUser(service=service, location=location, target="mail" if service in _MAIL_SERVICES else "files")
 
 
-def _find_paths(text: str, user: FileUser, scope: SearchScope) -> Iterator[PathReference]:
-    if scope.relevant_text.search(text):
+def _find_paths(text: str, user: FileUser, relevant_text: re.Pattern[str]) -> Iterator[PathReference]:
+    if relevant_text.search(text):
         for path, mount in dict.fromkeys(_ABSOLUTE_PATH.findall(_APPENDED_OUTPUT.sub("", text))):
-            if scope.relevant_text.search(path) and not path.endswith(".log"):  # certbot logs its certificates
+            if relevant_text.search(path) and not path.endswith(".log"):  # certbot logs its certificates
                 yield PathReference(Path(path), user, is_mount=bool(mount))

@@ -37,10 +37,22 @@ class WebServerSites:
         return config_file.is_relative_to(self.folder) and os.path.realpath(config_file) not in self.loaded_files
 
 
+class _LoadedFiles(PlannedConfigFiles):
+    """Remembers the files that were read. `accessed_paths` lacks those whose text comes from an edit."""
+
+    def __init__(self, edits: Sequence[ConfigFileEdit]) -> None:
+        super().__init__(edits)
+        self.read_paths = set[Path]()
+
+    def read_text(self, path: Path) -> str:
+        self.read_paths.add(path)
+        return super().read_text(path)
+
+
 def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[ConfigFileEdit] = ()) -> WebServerSites:
     """Read the configuration that setup would edit, as it is after `edits`. Raises AcmeManagerError."""
     server.require_safe_to_run(())
-    files = PlannedConfigFiles(edits)
+    files = _LoadedFiles(edits)
     listeners = server.read_listeners(files, NewCertificate(names=(), paths=[os.devnull]))
     certificate_files = {
         certificate.path
@@ -48,7 +60,7 @@ def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[Co
         for site_name in (*listener.names, UNKNOWN_NAME)
         for certificate in listener.select_certificates(site_name)
     }
-    loaded_files = [*server.list_code_files(files), *files.accessed_paths]
+    loaded_files = [*server.list_code_files(files), *files.accessed_paths, *files.read_paths]
     loaded_files += [path for paths in list_running_config_files(server.process_names) for path in paths]
     main_file = server.locate_main_file()
     has_own_folder = main_file.parent.name in {*server.process_names, "conf"}

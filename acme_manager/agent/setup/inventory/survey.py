@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from fnmatch import fnmatchcase
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot, lego
-from acme_manager.agent.setup.inventory.host_files import read_chain
+from acme_manager.agent.setup.inventory.file_sets import Use, build_agent_file_set, build_client_file_set, is_below_any
+from acme_manager.agent.setup.inventory.host_files import read_chain, read_settings_text, strip_comment_lines
 from acme_manager.agent.setup.inventory.jobs import find_scheduled_jobs
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate, FileUser
-from acme_manager.agent.setup.inventory.references import SEARCH_TIMEOUT_SECONDS, PathReference, search_references
+from acme_manager.agent.setup.inventory.readers import FileReaders, describe_references
+from acme_manager.agent.setup.inventory.references import (
+    SEARCH_TIMEOUT_SECONDS,
+    PathReference,
+    ServiceSettings,
+    parse_settings,
+    search_settings,
+)
 from acme_manager.agent.setup.inventory.sites import WebServerSites, read_web_server_sites
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers
@@ -23,7 +31,7 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
-SEARCH_INCOMPLETE = f"the search for users of certificate files did not finish within {SEARCH_TIMEOUT_SECONDS:g} s"
+_SEARCH_INCOMPLETE = f"the search for users of certificate files did not finish within {SEARCH_TIMEOUT_SECONDS:g} s"
 _READER_BY_CLIENT = {
     CERTBOT: certbot.read_certificates,
     ACME_SH: acme_sh.read_certificates,
@@ -32,58 +40,86 @@ _READER_BY_CLIENT = {
 
 
 class HostSurvey:
-    """The use of unmanaged certificate files at one moment. Raises ConfigInvalid for the agent's configuration.
+    """One observation of who reads certificate files. The first question blocks, because it searches the host.
 
-    `leftovers` are references in a web server's files that its configuration does not include.
+    `agent_config` is the agent's configuration, if that file is not in its usual place.
     """
 
-    def __init__(self, places: AgentInstallation) -> None:
-        root = places.path.absolute()
+    def __init__(self, places: AgentInstallation, agent_config: Path | None = None) -> None:
+        self._places = places
+        self._root = places.path.absolute()
+        self._agent_config = agent_config or places.config
+        self._search_settings = functools.cache(lambda: search_settings(self._root))
+        self._read_web_servers = functools.cache(lambda: read_web_servers(self._root))
         self.read_chain = functools.cache(read_chain)
-        self.web_servers, self.problems = read_web_servers(root)
-        found, self.is_complete = search_references(root)
-        if not self.is_complete:
-            self.problems.append(SEARCH_INCOMPLETE)
-        of_sites = list_site_references(self.web_servers)
-        used_files = [reference.path for reference in (*of_sites, *found)]
-        self.client_certificates = [
+
+    @property
+    def web_servers(self) -> Sequence[WebServerSites]:
+        """The web servers whose sites can be read."""
+        web_servers, _ = self._read_web_servers()
+        return web_servers
+
+    @property
+    def problems(self) -> Sequence[str]:
+        """What could not be examined."""
+        _, unreadable_web_servers = self._read_web_servers()
+        return [*unreadable_web_servers, *self._list_timeouts()]
+
+    @functools.cached_property
+    def client_certificates(self) -> Sequence[ClientCertificate]:
+        """The certificates of certbot, acme.sh and lego."""
+        used_files = [reference.path for reference in _list_references(self.web_servers, self._settings)]
+        return [
             replace(certificate, names=sorted(LeafCertificate.from_certificate(leaf).names))
-            for certificate in _read_client_certificates(root, used_files)
+            for certificate in _read_client_certificates(self._root, used_files)
             for leaf in self.read_chain(Path(certificate.file))[:1]
         ]
-        self.references = list[PathReference]()
-        self.leftovers = list[PathReference]()
-        managed_folders = list_managed_folders(places)
-        for reference in (*of_sites, *found):
-            location = Path(reference.user.location)
-            if is_below_any(reference.real_path, managed_folders):
-                continue
-            is_leftover = any(sites.ignores(location) for sites in self.web_servers)
-            (self.leftovers if is_leftover else self.references).append(reference)
 
-    def select_references(
-        self, certificate: ClientCertificate, references: Iterable[PathReference]
-    ) -> Sequence[PathReference]:
-        """Return the references to a certificate's files, to a copy, or to a folder from which a service may choose."""
-        real_paths = (f"{os.path.realpath(path.parent)}/{path.name}" for path in map(Path, certificate.paths))
-        own_paths = {*certificate.paths, *real_paths}
-        leaf = self.read_chain(Path(certificate.file))[:1]
-        collection = Path(certificate.paths[0]).parent  # such as letsencrypt/live
-
-        def matches(reference: PathReference) -> bool:
-            if is_below_any(reference.path, own_paths) or is_below_any(reference.real_path, own_paths):
-                return True
-            if reference.path == collection:  # followed by a variable
-                return reference.is_mount or str(collection) != certificate.home
-            if reference.is_mount and str(reference.path) == certificate.home:
-                return True
-            if reference.path.is_relative_to(collection) and fnmatchcase(certificate.file, str(reference.path)):
-                return True
-            return bool(leaf) and self.read_chain(reference.real_path)[:1] == leaf
-
+    def list_unmanaged_references(self) -> Sequence[PathReference]:
+        """Return the references to the files that the agent does not write. Raises ConfigInvalid."""
+        managed_folders = list_managed_folders(self._places)
         return [
-            reference for reference in filter(matches, references) if not is_part_of_renewal(reference, certificate)
+            reference
+            for reference in _list_references(self.web_servers, self._settings)
+            if not is_below_any(reference.real_path, managed_folders) and not _is_leftover(reference, self.web_servers)
         ]
+
+    def find_readers(
+        self,
+        files: Collection[Path] | ClientCertificate,
+        edits: Sequence[ConfigFileEdit] = (),
+        *,
+        only_direct: bool = False,
+    ) -> FileReaders:
+        """Return what would read the agent's files or folders, or another client's certificate, after some edits.
+
+        `only_direct` omits the readers that keep working without the files, such as the reader of a copy.
+        """
+        if not files:
+            return FileReaders()
+        certificate_dir, managed_folders = self._agent_folders
+        if isinstance(files, ClientCertificate):
+            file_set = build_client_file_set(files)
+        else:
+            file_set = build_agent_file_set(files, self._agent_config, certificate_dir)
+        planned_texts = {os.path.realpath(edit.path): strip_comment_lines(edit.after) for edit in edits}
+        web_servers, unreadable = read_web_servers(self._root, edits) if edits else self._read_web_servers()
+        settings = self._list_settings(web_servers, planned_texts) if edits else self._settings
+        uses = {Use.DIRECT} if only_direct else set(Use)
+        matches = [
+            reference
+            for reference in _list_references(web_servers, settings, file_set.list_folders())
+            if file_set.match(reference, managed_folders, self.read_chain) in uses
+        ]
+        references = [reference for reference in matches if not _is_leftover(reference, web_servers)]
+        is_agent_file = not isinstance(files, ClientCertificate)
+        return FileReaders(
+            references=references,
+            readers=describe_references(references, web_servers, planned_texts, with_advice=is_agent_file),
+            leftovers=[reference for reference in matches if reference not in references],
+            timeouts=self._list_timeouts(),
+            unreadable_web_servers=unreadable,
+        )
 
     def list_users(self, references: Iterable[PathReference]) -> Sequence[FileUser]:
         """Return the users of some references. A web server's sites stand for all its configuration files."""
@@ -98,6 +134,38 @@ class HostSurvey:
             files = sorted({os.path.realpath(user.location) for user in site_users}) or [sites.user.location]
             web_users.append(replace(sites.user, location=format_truncated_name_list(files)))
         return [*web_users, *other_users]
+
+    @functools.cached_property
+    def _agent_folders(self) -> tuple[Path | None, Collection[str]]:
+        """The certificate folder, and all folders that the agent writes. An undo accepts an invalid configuration."""
+        with suppress(AcmeManagerError):
+            return self._places.get_certificate_dir().absolute(), list_managed_folders(self._places)
+        return None, ()
+
+    @functools.cached_property
+    def _settings(self) -> Sequence[ServiceSettings]:
+        return self._list_settings(self.web_servers, {})
+
+    def _list_timeouts(self) -> Sequence[str]:
+        _, is_complete = self._search_settings()
+        return [] if is_complete else [_SEARCH_INCOMPLETE]
+
+    def _list_settings(
+        self, web_servers: Iterable[WebServerSites], planned_texts: Mapping[str, str]
+    ) -> Sequence[ServiceSettings]:
+        """Return the settings with their planned texts, and those that a web server loads from other places."""
+        found, _ = self._search_settings()
+        unread_files = {file: sites.user.web_server for sites in web_servers for file in sites.loaded_files}
+        result = []
+        for settings in found:
+            # A file with a text has been read, so resolving its path can't block.
+            file = os.path.realpath(settings.user.location) if settings.text else ""
+            unread_files.pop(file, None)
+            result.append(parse_settings(settings.user, planned_texts[file]) if file in planned_texts else settings)
+        for file, service in sorted(unread_files.items()):
+            text = planned_texts.get(file, read_settings_text(Path(file)))
+            result.append(parse_settings(FileUser(service=service, location=file, target="files"), text))
+        return result
 
 
 def read_web_servers(root: Path, edits: Sequence[ConfigFileEdit] = ()) -> tuple[list[WebServerSites], list[str]]:
@@ -115,9 +183,18 @@ def read_web_servers(root: Path, edits: Sequence[ConfigFileEdit] = ()) -> tuple[
     return web_servers, problems
 
 
-def list_site_references(web_servers: Iterable[WebServerSites]) -> list[PathReference]:
-    """Return a reference for each certificate that a site serves."""
-    return [PathReference(file, sites.user) for sites in web_servers for file in sites.certificate_files]
+def _list_references(
+    web_servers: Iterable[WebServerSites], all_settings: Iterable[ServiceSettings], folders: Collection[str] = ()
+) -> Iterator[PathReference]:
+    """Yield the certificates that sites serve, and the paths that look like certificates or are in these folders."""
+    for sites in web_servers:
+        yield from (PathReference(file, sites.user) for file in sites.certificate_files)
+    for settings in all_settings:
+        yield from settings.list_references(folders)
+
+
+def _is_leftover(reference: PathReference, web_servers: Iterable[WebServerSites]) -> bool:
+    return any(sites.ignores(Path(reference.user.location)) for sites in web_servers)
 
 
 def _read_client_certificates(root: Path, used_files: Sequence[Path]) -> Iterator[ClientCertificate]:
@@ -131,14 +208,3 @@ def list_managed_folders(places: AgentInstallation) -> set[str]:
     """Return the folders that the agent writes, with links resolved."""
     exports = [export.folder for entry in places.load_config(pull_only=True).certificates for export in entry.exports]
     return set(map(os.path.realpath, [places.get_certificate_dir(), *exports]))
-
-
-def is_below_any(path: Path, parents: Iterable[str]) -> bool:
-    """Return True if a path is one of `parents`, or inside one of them."""
-    return f"{path}/".startswith(tuple(f"{parent}/" for parent in parents))
-
-
-def is_part_of_renewal(reference: PathReference, certificate: ClientCertificate) -> bool:
-    """Return True for a reference in the client's own files or in the certificate's hooks, which is no sign of use."""
-    settings = [f"{certificate.home}/{name}" for name in ("live", "renewal", "renewal-hooks", "cli.ini")]
-    return is_below_any(Path(reference.user.location), [*settings, *certificate.paths, *certificate.scripts])

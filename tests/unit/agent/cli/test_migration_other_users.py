@@ -47,7 +47,7 @@ def test_unit_file_and_its_process_get_one_folder_and_one_step(host, monkeypatch
     file = host.add_lineage("a.test")
     write(host.root, {f"etc/systemd/system/{unit_file}": f"ExecStart=/usr/bin/app --cert {file}\n"})
     process = FileUser(service="app", location="arguments or variables", target="files")
-    monkeypatch.setattr(references, "_search_processes", lambda *_: [references.PathReference(file, process)])
+    monkeypatch.setattr(references, "_search_processes", lambda *_: [references.parse_settings(process, str(file))])
     assert host.migrate() == 3, host.output
     (entry,) = host.places.load_config(pull_only=True).certificates
     assert [str(export.folder) for export in entry.exports] == [f"{host.root}/etc/ssl/acme-manager/app"]

@@ -21,7 +21,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory import readers
+from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.setup.migration.state import lock_migrations
 from acme_manager.agent.setup.targets import local_questions
 from acme_manager.agent.state.state_file import open_state_file
@@ -383,12 +383,12 @@ def test_undo_needs_force_after_an_incomplete_search(host, monkeypatch):
     original = host.read_files()
     assert host.migrate() == 0
     files = host.read_files()
-    for function, result in (("search_references", ([], False)), ("read_web_servers", ([], ["unreadable sites"]))):
+    for function, result in (("search_settings", ([], False)), ("read_web_servers", ([], ["unreadable sites"]))):
         with monkeypatch.context() as patches:
-            patches.setattr(readers, function, Mock(return_value=result))
+            patches.setattr(survey, function, Mock(return_value=result))
             assert (host.setup("--undo", "--yes"), host.read_files()) == (1, files)
             assert "it is unknown whether" in host.output
-    monkeypatch.setattr(readers, "search_references", lambda *_: ([], False))
+    monkeypatch.setattr(survey, "search_settings", lambda *_: ([], False))
     assert (host.setup("--undo", "--yes", "--force"), host.read_files()) == (0, original)
     assert "Warning: it is unknown whether" in host.output
 
