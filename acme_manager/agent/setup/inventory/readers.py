@@ -74,7 +74,6 @@ def _describe(
     service = user.service
     for sites in web_servers:
         if files and os.path.realpath(user.location) in sites.loaded_files:
-            files = [os.path.realpath(user.location)]
             service = sites.user.service
     if user.web_server:
         files = sorted(file for sites in web_servers if sites.user == user for file in sites.loaded_files)
