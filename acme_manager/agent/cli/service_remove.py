@@ -35,11 +35,11 @@ from acme_manager.agent.setup.removed_entries import forget_removed_entry
 from acme_manager.agent.setup.retirement import plan_retirement
 from acme_manager.agent.setup.route_needs import list_routes
 from acme_manager.agent.setup.service_lookup import describe_unused_certificates, find_service, get_service_key
+from acme_manager.agent.setup.sites.facts import select_setups_to_revert
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
-from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.agent.verification.evidence_store import forget_web_sites
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -69,9 +69,9 @@ def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFla
         removal = _Removal(summary=[describe_abandoned_files(service.export.folder)])
     else:
         removal = _remove_entry_service(service, config, editor, places)
-    web_server_undo = plan_web_server_undo(removal.web_server_setups, places)
-    print_lines([f"This removes {name} from {places.config}.", *removal.summary, *web_server_undo.summary])
     retirement = plan_retirement(places, {places.config: editor.text})
+    web_server_undo = plan_web_server_undo(removal.web_server_setups, places, retirement.paths, force=flags.force)
+    print_lines([f"This removes {name} from {places.config}.", *removal.summary, *web_server_undo.summary])
     setups = list_undoable_setups(places.undo_records)
     routes = [route for route in list_routes(setups) if route.identity in retirement.removed]
     print_lines(describe_route_removal(routes))
@@ -182,24 +182,13 @@ def _select_web_server_setups(
     if config.common.certificate_dir is None:
         return ()
     own_files = _list_entry_files(config.common, service.identity)
-    setups = [setup for setup in list_undoable_setups(places.undo_records) if setup.metadata.uses]
-    site_files = {
-        file
-        for setup in setups
-        for file in setup.metadata.edited
-        if Path(file).exists() and any(own_file in read_text_losslessly(Path(file)) for own_file in own_files)
-    }
     other_files = {
         file
         for other in list_local_services(config)
         if not (other == service or other.export or other.is_source_only)
         for file in _list_entry_files(config.common, other.identity)
     }
-    return [
-        setup
-        for setup in setups
-        if site_files.intersection(setup.metadata.edited) and other_files.isdisjoint(setup.metadata.uses)
-    ]
+    return select_setups_to_revert(list_undoable_setups(places.undo_records), own_files, other_files)
 
 
 def _list_entry_files(common: CommonSection, identity: str) -> Collection[str]:

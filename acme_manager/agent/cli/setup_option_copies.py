@@ -95,7 +95,7 @@ def _update_saved_copies(
 ) -> None:
     """Make the same change in an undo record, as if its setup had made the change.
 
-    An undo would otherwise refuse the changed lines as somebody's later edits.
+    An undo would otherwise keep the changed lines as somebody's later edits.
     """
     saved_state = [
         ConfigFileEdit(path=path, before="", after=read_text_losslessly(copy)) for path, copy in saved_copies.items()

@@ -72,7 +72,8 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     agent_files = compute_reverted_agent_files(selected_setups)
     if not flags.undo_all:
         _require_revertible_change(places, setups[0], agent_files, force=flags.force)
-    web_server_undo = plan_web_server_undo(selected_setups, places)
+    retirement = plan_retirement(places, agent_files or {})
+    web_server_undo = plan_web_server_undo(selected_setups, places, retirement.paths, force=flags.force)
     _require_earlier_certificates(web_server_undo.edits, earlier_setups)
     deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
     keeps_config = places.config.exists() and not deletes_config
@@ -82,7 +83,6 @@ def undo_setups(places: AgentInstallation, dialogue: SettingPrompter, flags: Set
     print_lines(web_server_undo.summary)
     print_lines(describe_migration_undo(places, selected_setups))
     print_lines(describe_route_removal(list_routes(selected_setups)))
-    retirement = plan_retirement(places, agent_files or {})
     print_lines(retirement.require_no_readers(web_server_undo.edits, force=flags.force))
     if flags.dry_run:
         print("Nothing was changed.")

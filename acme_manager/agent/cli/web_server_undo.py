@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import attrs
 
 from acme_manager.agent.cli.setup_dialogue import confirm, describe_comparison, describe_edits
-from acme_manager.agent.setup.agent_files import (
-    AgentInstallation,
-    UndoableHostSetup,
-    compute_web_server_undo_edits,
-)
+from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
 from acme_manager.agent.setup.challenges.routes import restore_routes
 from acme_manager.agent.setup.inventory.renewals import describe_planned_resumption, resume_renewals
+from acme_manager.agent.setup.sites.facts import read_originals, read_site_facts
+from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, read_configured_leaves
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -47,6 +46,7 @@ class WebServerUndo:
     changes: Mapping[str, WebServerConfigChange]
     trust: TrustStore
     rejections: Sequence[str]
+    refusals: Sequence[str]  # of the sites that `--force` leaves as they are
 
     @property
     def edits(self) -> Sequence[ConfigFileEdit]:
@@ -68,6 +68,8 @@ class WebServerUndo:
         names = sorted({name for name, _ in lost - remaining})
         if names:
             lines.append(f"\nHTTPS will no longer work for {format_truncated_name_list(names)}.")
+        if self.refusals:
+            lines.append("\n  ".join(["\nWarning: these sites stay as they are:", *self.refusals]))
         if self.rejections:
             lines.append("\n  - ".join(["\nClients will reject these sites after the undo:", *self.rejections]))
         return [*lines, *describe_planned_resumption(self.renewal_files)]
@@ -101,18 +103,34 @@ class WebServerUndo:
         return [*notes, *resume_renewals(self.renewal_files)]
 
 
-def plan_web_server_undo(setups: Sequence[UndoableHostSetup], places: AgentInstallation) -> WebServerUndo:
-    """Plan to revert these setups, most recent first, in each installed web server. Raises AcmeManagerError."""
-    changes = {}
+def plan_web_server_undo(
+    setups: Sequence[UndoableHostSetup], places: AgentInstallation, retired_files: Collection[Path], *, force: bool
+) -> WebServerUndo:
+    """Plan to revert these setups, most recent first, in each installed web server. Raises AcmeManagerError.
+
+    `retired_files` lose their renewals. With `force`, the sites that can't be restored stay as they are.
+    """
+    restorations = {}
     for name, server in WEB_SERVERS.items():
-        server_setups = [setup for setup in setups if setup.metadata.web_server == name]
-        if server_setups and server.is_installed:
-            edits = restore_routes(server, compute_web_server_undo_edits(server_setups))
-            changes[name] = _predict_undo(server, edits)
+        commands = [read_originals(setup) for setup in setups if setup.metadata.web_server == name]
+        if commands and server.is_installed:
+            restorations[name] = plan_site_restoration(read_site_facts(name, commands, retired_files), commands)
+    refusals = [refusal for restoration in restorations.values() for refusal in restoration.refusals]
+    if refusals and not force:
+        heading = "nothing was changed, because these sites can't get their original settings back automatically:"
+        advice = (
+            f"Give each site another certificate, or remove the site. {places.undo_records}/NUMBER/before has the "
+            "original files. Then run this command again. To leave these sites as they are, add --force"
+        )
+        raise Conflict("\n".join([heading, *(f"  {refusal}" for refusal in refusals), advice]))
+    changes = {
+        name: _predict_undo(WEB_SERVERS[name], restore_routes(WEB_SERVERS[name], restoration.edits))
+        for name, restoration in restorations.items()
+    }
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
     trust = _read_trust_store(places)
     rejections = sorted(set(_list_rejections(outcomes, trust)))
-    return WebServerUndo(setups=setups, changes=changes, trust=trust, rejections=rejections)
+    return WebServerUndo(setups=setups, changes=changes, trust=trust, rejections=rejections, refusals=refusals)
 
 
 def _predict_undo(server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> WebServerConfigChange:

@@ -21,7 +21,6 @@ import yaml
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
-from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.service_permissions import ServicePermissions
 from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, is_any_file_mentioned, read_text_losslessly
@@ -371,8 +370,8 @@ def _add_missing_entry_settings(
     return config_text
 
 
-# Undo records: copies of the files that `setup` changed, from before and after the setup. Only the lines that differ
-# between the two copies are reverted, so later edits are kept.
+# Undo records: copies of the files that `setup` changed, from before and after the setup. In the agent's files, only
+# the lines that differ between the two copies are reverted. The package `sites` reverts the files of web servers.
 
 _METADATA_FILE = "set-up.json"
 _BEFORE_DIR = "before"
@@ -416,25 +415,10 @@ class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
     folder: Path
     metadata: HostSetupMetadata
 
-    def revert_web_server_file(self, path: Path, text: str) -> str:
-        """Return the text of a web server's file without the changes of this setup.
-
-        Raises Conflict if the same lines were edited after the setup, unless the file no longer refers to the
-        certificate files.
-        """
-        before, after = self.read_saved_copies(path)
-        reverted_text = revert_text_change(before or "", after or "", text)
-        if reverted_text is None:  # the challenge routes may have changed since
-            reverted_text = revert_text_change(*map(strip_routes, (before or "", after or "", text)))
-        if reverted_text is not None:
-            return reverted_text
-        if any(certificate_file in text for certificate_file in self.metadata.uses):
-            raise Conflict(
-                f"setup can't undo its changes to {path}, because those lines were edited afterwards. "
-                f"Revert them manually (see `diff '{self._get_saved_copy_path(_BEFORE_DIR, path)}' '{path}'`), "
-                "then run this command again"
-            )
-        return text
+    @property
+    def is_complete(self) -> bool:
+        """Whether the record has the copies from after the setup, which a killed command lacks."""
+        return (self.folder / _AFTER_DIR).exists()
 
     def read_saved_copies(self, path: Path) -> tuple[str | None, str | None]:
         """Return a file's text before and after this setup. None stands for a missing file."""
@@ -517,7 +501,7 @@ def save_undo_record(undo_dir: Path, metadata: HostSetupMetadata) -> None:
 def close_interrupted_records(undo_dir: Path) -> None:
     """Complete the records of a killed migration with the files as they are now. No migration may be running."""
     for setup in list_undoable_setups(undo_dir):
-        if setup.metadata.migration and not (setup.folder / _AFTER_DIR).exists():
+        if setup.metadata.migration and not setup.is_complete:
             _copy_existing_files(setup.metadata.own, setup.folder / _AFTER_DIR)
 
 
@@ -553,24 +537,6 @@ def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
         )
         for folder in sorted(folders, key=lambda folder: -int(folder.name))
     ]
-
-
-def compute_web_server_undo_edits(setups: Sequence[UndoableHostSetup]) -> Sequence[ConfigFileEdit]:
-    """Return the edits that revert these setups, most recent first, in the web server's files. Raises Conflict.
-
-    The edited files can lose their challenge routes. `restore_routes` adds the routes again.
-    """
-    edits = []
-    for file in dict.fromkeys(file for setup in setups for file in setup.metadata.edited):
-        path = Path(file)
-        current_text = read_text_losslessly(path) if path.exists() else ""
-        text = current_text
-        for setup in setups:
-            if file in setup.metadata.edited:
-                text = setup.revert_web_server_file(path, text)
-        if text != current_text:
-            edits.append(ConfigFileEdit(path=path, before=current_text, after=text))
-    return edits
 
 
 def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Path, str | None] | None:

@@ -47,10 +47,7 @@ class Retirement:
         problems = [*self.problems, *search.timeouts, *search.unreadable_web_servers]
         if search.readers:
             reason = "these services read files that would no longer be renewed"
-            advice = (
-                "Configure each service to use other files, and reload the service. If you have renamed a file that "
-                "setup edited, restoring its name is enough"
-            )
+            advice = "Configure each service to use other files, and reload the service"
         elif problems:
             reason = "it is unknown whether a service reads files that would no longer be renewed"
             advice = "Fix the cause"

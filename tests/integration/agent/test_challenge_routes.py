@@ -13,12 +13,14 @@ from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
 from acme_manager.agent.setup.agent_files import (
     HostSetupMetadata,
-    compute_web_server_undo_edits,
     list_undoable_setups,
     record_changes_for_undo,
 )
 from acme_manager.agent.setup.challenges import apache, route_check, routes
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.setup.sites.facts import read_originals, read_site_facts
+from acme_manager.agent.setup.sites.restore import plan_site_restoration
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
@@ -340,8 +342,9 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
     file = tmp_path / "agent/new.pem"
     names = [NAME, ALIAS] if name == NAME else [name]
     write_certificate(file, "ECDSA", names)
+    web_server = get_web_server_name(host.driver)
     metadata = HostSetupMetadata(
-        name=name, web_server=kind, own=[], edited=[str(host.server.config)], uses=[str(file)], was_enabled=False
+        name=name, web_server=web_server, own=[], edited=[str(host.server.config)], uses=[str(file)], was_enabled=False
     )
     host.change_routes(add=[name, ALIAS] if is_route_first else [])
     with record_changes_for_undo(tmp_path / "undo", metadata):
@@ -350,9 +353,13 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
         async with host.running():
             assert await get("https", name, CHALLENGE) == (200, "relayed")
     host.change_routes(add=ROUTED)
-    edits = compute_web_server_undo_edits(list_undoable_setups(tmp_path / "undo"))
-    write_edits(routes.restore_routes(host.driver, edits))
-    assert host.server.config.read_text() == only_route.after
+    commands = [read_originals(setup) for setup in list_undoable_setups(tmp_path / "undo")]
+    text = host.server.config.read_text()
+    for later_edit in ("", "# edited\n"):
+        host.server.config.write_text(later_edit + text)
+        edits = plan_site_restoration(read_site_facts(web_server, commands, ()), commands).edits
+        write_edits(routes.restore_routes(host.driver, edits))
+        assert host.server.config.read_text() == later_edit + only_route.after
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,7 @@ def list_editable_sites(
             continue
         tls_site = tls_sites.get(id(block))
         names = list(dict.fromkeys(list_server_names(block)))
-        addresses = _list_addresses(block, HTTPS_PORT if tls_site else HTTP_PORT)
+        addresses = list_addresses(block, HTTPS_PORT if tls_site else HTTP_PORT)
         inherits_name = tls_site and ANY_ADDRESS in dict(addresses) and not list_arguments(block.children, "servername")
         text = files.read_text(block.path)
         obstacle = explain_generated_file(block.path, text)
@@ -135,7 +135,8 @@ def list_editable_sites(
     return sites
 
 
-def _list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
+def list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
+    """Return the addresses of a virtual host, with one spelling for "any address"."""
     addresses = (split_host_and_port(word, default_port) for word in block.words[1:])
     return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
 
@@ -285,7 +286,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
     def _remove_directives(self, text: str, path: Path, names: Collection[str]) -> str:
         """Return the text without these directives. An include that has any is replaced by the rest of its text."""
         replacements = []
-        for directive in _walk_directives(parse_apache_config(text, path)):
+        for directive in walk_directives(parse_apache_config(text, path)):
             if directive.name in names:
                 replacements.append(Replacement(directive.start, directive.end, ""))
             elif directive.name in {"include", "includeoptional"}:
@@ -298,15 +299,16 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         return apply_replacements(text, replacements)
 
 
-def _walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:
+def walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:
+    """Yield each directive, followed by its descendants."""
     for directive in directives:
         yield directive
-        yield from _walk_directives(directive.children)
+        yield from walk_directives(directive.children)
 
 
 @lru_cache(maxsize=2)  # one file may have all virtual hosts
 def _find_macro_spans(text: str, path: Path) -> Sequence[range]:
-    directives = _walk_directives(parse_apache_config(text, path))
+    directives = walk_directives(parse_apache_config(text, path))
     return [range(directive.start, directive.end) for directive in directives if directive.name == "macro"]
 
 

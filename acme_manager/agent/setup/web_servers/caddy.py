@@ -25,7 +25,7 @@ from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.hosts.service_snippets import CADDY
 
 CONFIG = CADDY_CONFIG
-_SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
+SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
 _TLS = re.compile(r"^[ \t]*tls\b[^\n{]*\n", re.MULTILINE)
 _TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n]*\n", re.MULTILINE)
 _TLS_BLOCK = re.compile(r"^[ \t]*tls\b[^\n#]*\{", re.MULTILINE)
@@ -52,11 +52,11 @@ def _read_sites(files: ConfigFiles) -> Mapping[EditableSite, str]:
         name: body for name, body in _SNIPPET.findall(text) if _TLS_FILES.search(body) or _TLS_BLOCK.search(body)
     }
     sites = {}
-    for match in _SITE.finditer(text):
+    for match in SITE.finditer(text):
         words = match["addresses"].replace(",", " ").split()
         body = _IMPORT.sub(lambda line: snippets.get(line["target"], line[0]), match["body"])
-        tls_addresses = [_parse_site_address(word) for word in words if not _is_plain_address(word)]
-        addresses = tls_addresses or [_parse_site_address(word) for word in words]
+        tls_addresses = [parse_site_address(word) for word in words if not _is_plain_address(word)]
+        addresses = tls_addresses or [parse_site_address(word) for word in words]
         http_addresses = [(ANY_ADDRESS, HTTP_PORT)] if any(port == HTTP_PORT for _, port in addresses) else []
         is_catch_all = not all(name for name, _ in addresses)
         site = EditableSite(
@@ -75,13 +75,14 @@ def _read_sites(files: ConfigFiles) -> Mapping[EditableSite, str]:
     return sites
 
 
-def _parse_site_address(address: str) -> Address:
+def parse_site_address(address: str) -> Address:
+    """Return the name and port of a site address such as `https://example.com/path`."""
     default_port = HTTP_PORT if address.startswith("http://") else HTTPS_PORT
     return split_host_and_port(address.lower().rpartition("://")[2].partition("/")[0], default_port)
 
 
 def _is_plain_address(address: str) -> bool:
-    name, port = _parse_site_address(address)
+    name, port = parse_site_address(address)
     return address.startswith("http://") or port == HTTP_PORT or not (name or port == HTTPS_PORT)
 
 
@@ -112,7 +113,7 @@ def _list_replacements(edit: SiteEdit, body: str, new: NewCertificate) -> Iterat
     if not site.tls_addresses:
         addresses = list(filter(new.match, edit.site_names)) or list(new.names)
     elif edit.copy_names:
-        addresses = [word for word in block.words if _parse_site_address(word)[0] in edit.copy_names]
+        addresses = [word for word in block.words if parse_site_address(word)[0] in edit.copy_names]
         if addresses:
             remaining = [word for word in block.words if word not in addresses]
             yield Replacement(block.start, block.body_start, f"{', '.join(remaining)} {{\n")

@@ -123,12 +123,16 @@ def _read_binds(files: ConfigFiles, new: NewCertificate) -> Sequence[_Bind]:
     return [_Bind(site, list(_read_entries(files, site.block, folder, new))) for site in sites]
 
 
+def list_crt_options(text: str, bind: Directive) -> Iterator[Directive]:
+    """Yield the `crt` and `crt-list` options of a `bind` line in a file's text."""
+    for match in _CRT_OPTION.finditer(text, bind.start, bind.end):
+        if match["kind"]:
+            yield Directive([match["kind"], match["place"]], bind.path, *match.span())
+
+
 def _read_entries(files: ConfigFiles, bind: Directive, folder: Path, new: NewCertificate) -> Iterator[_Entry]:
-    for match in _CRT_OPTION.finditer(files.read_text(CONFIG), bind.start, bind.end):
-        if not match["kind"]:
-            continue
-        option = Directive([match["kind"], match["place"]], CONFIG, *match.span())
-        place = Path(match["place"])
+    for option in list_crt_options(files.read_text(CONFIG), bind):
+        place = Path(option.words[1])
         list_lines = parse_lines(files.read_text(place), place) if option.name == "crt-list" else [None]
         for line in list_lines:
             name, *filters = CRT_LIST_OPTIONS.sub(" ", " ".join(line.words)).split() if line else [str(place)]

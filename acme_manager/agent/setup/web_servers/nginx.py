@@ -88,7 +88,7 @@ def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
                 pending += parse_nginx_config(files.read_text(path), path)
 
 
-def _read_listens(block: Directive) -> Mapping[Address, set[str]]:
+def read_listens(block: Directive) -> Mapping[Address, set[str]]:
     """Return the options of each address of a block. A Unix socket has no port."""
     if not list_arguments(block.children, "listen"):
         return {(ANY_IPV4_ADDRESS, HTTP_PORT): set()}
@@ -97,7 +97,7 @@ def _read_listens(block: Directive) -> Mapping[Address, set[str]]:
 
 
 def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> Sequence[EditableSite]:
-    servers = [(block, _read_listens(block)) for block in http if block.name == "server"]
+    servers = [(block, read_listens(block)) for block in http if block.name == "server"]
     all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
     inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
     sites = []
@@ -199,7 +199,7 @@ def _find_overtaken_defaults(
 def _declare_default(text: str, path: Path, address: Address) -> str:
     block = parse_nginx_config(text, path)[0]
     for directive in block.children:
-        if address in _read_listens(msgspec.structs.replace(block, children=[directive])):
+        if address in read_listens(msgspec.structs.replace(block, children=[directive])):
             return f"{text[: directive.end - 1]} default_server{text[directive.end - 1 :]}"
     return text
 

@@ -443,12 +443,10 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     )
     with record_changes_for_undo(AgentInstallation(tmp_path).undo_records, facts):
         site.write_text("new")
-    site.write_text("changed, new")
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", True)
     monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: applied.append(site.read_text()))
     use_nginx_site(monkeypatch, site)
-    assert "Revert them manually" in setup("--undo", "--yes")[1]
     site.write_text("old;")
     assert (setup("--undo", "--yes")[0], applied) == (0, ["old;"])
 

@@ -19,6 +19,7 @@ from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory import survey
@@ -350,32 +351,56 @@ def test_undo_refuses_expired_files(host):
 
 
 @pytest.mark.exhaustive
-def test_undo_and_removal_are_refused_while_a_renamed_or_copied_site_reads_the_files(host):
-    original = host.read_files()
-    assert host.migrate() == 0
-    main_file = host.sites.with_name("nginx.conf")
-    main_file.write_text(f"http {{ include {host.sites}*; include {host.root}/home/*.conf; }}")
-    text = host.sites.read_text()
-    line = next(number for number, line in enumerate(text.splitlines(), 1) if "le/b.test.fullchain" in line)
-    for name, is_renamed in (("etc/nginx/sites.conf", True), ("etc/nginx/sites.bak", False), ("home/a.conf", False)):
-        write(host.root, {name: text})
-        if is_renamed:
-            host.sites.unlink()
-        files = host.read_files()
-        host.events.clear()
-        for flags in ((), ("--all",), ("--dry-run",)):
-            assert host.setup("--undo", "--yes", *flags) == 1
-            assert f"{host.root / name}:{line}: nginx reads" in host.output
-            assert f"{host.sites}:" not in host.output, "the undo would revert that file"
-        with pytest.raises(Conflict, match=f"{name}:{line}: nginx reads .*le/b.test.fullchain"):
-            remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True))
-        assert (host.read_files(), host.events) == (files, [])
-        (host.root / name).replace(host.sites)
+def test_removal_and_undo_restore_renamed_copied_and_edited_sites(host):
+    def edit(text):
+        return text.replace(".test;\n", ".test;\n  gzip on;\n")
 
-    main_file.write_text(original[main_file])
+    original = host.sites.read_text()
+    assert host.migrate() == 0
+    host.sites.with_name("nginx.conf").write_text(f"http {{ include {host.sites}*; }}")
+    migrated = host.sites.read_text()
+    renamed = host.sites.rename(host.sites.with_suffix(".conf"))
+    renamed.write_text(edit(migrated))
+    copy = host.sites.with_suffix(".copy")
+    copy.write_text(migrated.replace("listen 443", "listen 8443"))
     unloaded_copy = host.sites.with_name("unused")
-    unloaded_copy.write_text(text)
-    expect_undo(host, original | {unloaded_copy: text})
+    unloaded_copy.write_text(migrated)
+    assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True)) == 0
+    for file in (renamed, copy):
+        assert "le/b.test.fullchain" not in file.read_text()
+        assert "le/a.test.fullchain" in file.read_text()
+    assert host.setup("--undo", "--all", "--yes") == 0, host.output
+    assert strip_routes(renamed.read_text()) == edit(original) != original
+    assert strip_routes(copy.read_text()) == original.replace("listen 443", "listen 8443")
+    assert unloaded_copy.read_text() == migrated
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("old", "new", "marker", "reason"),
+    [
+        ("le/b.test.key", "other.key", "other.key", "the setup wrote `ssl_certificate_key"),
+        ("server_name b.test", "server_name unknown.test", "le/b.test.fullchain", "nginx reads"),
+    ],
+)
+def test_undo_and_removal_need_force_for_a_site_that_cannot_be_restored(host, old, new, marker, reason):
+    assert host.migrate() == 0
+    text = host.sites.read_text().replace(old, new)
+    host.sites.write_text(text)
+    line = next(number for number, line in enumerate(text.splitlines(), 1) if marker in line)
+    refusal = f"{host.sites}:{line}: {reason}"
+    files = host.read_files()
+    host.events.clear()
+    for flags in ((), ("--all",), ("--dry-run",)):
+        assert host.setup("--undo", "--yes", *flags) == 1
+        assert refusal in host.output
+    with pytest.raises(Conflict, match=refusal):
+        remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True))
+    assert (host.read_files(), host.events) == (files, [])
+    assert host.setup("--undo", "--yes", "--force") == 0, host.output
+    assert refusal in host.output
+    assert "le/b.test.fullchain" in host.sites.read_text()
+    assert "le/a.test.fullchain" not in host.sites.read_text()
 
 
 @pytest.mark.exhaustive
