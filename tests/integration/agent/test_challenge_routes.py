@@ -324,6 +324,35 @@ async def test_template_can_have_the_line_without_the_file_and_beside_an_old_rou
     assert not routes.has_route(host.driver)
 
 
+@pytest.mark.parametrize("server_url", ["", "https://127.0.0.1:402"])
+@pytest.mark.parametrize("settings", ["", "RewriteEngine off\nRewriteRule ^ /disabled [R]\nOptions None"])
+async def test_apache_route_leaves_disabled_rewrite_rules_disabled(settings, server_url, tmp_path, monkeypatch):
+    directory = "<Directory FOLDER>\nAllowOverride All\nOptions FollowSymLinks\n</Directory>"
+    site = f"{settings}\nDocumentRoot FOLDER\n{directory}"
+    template = CONFIGS["apache2"].replace("DocumentRoot FOLDER", f"LINES\n{site}")
+    host = Host("apache2", tmp_path, monkeypatch, template.replace("LINES", ""))
+    (tmp_path / ".htaccess").write_text("#RewriteEngine On\nRewriteRule ^ http://maintenance.example.test/ [R,L]\n")
+    (tmp_path / "page").write_text("page")
+    if server_url:
+        text = routes.format_manual_route(host.driver, [PLAIN], server_url)
+        host.write_config(template.replace("LINES", "\n".join(text.splitlines()[1:-1])))
+    else:
+        host.change_routes(add=[PLAIN])
+    async with host.running():
+        assert await get("http", PLAIN, "/page") == (200, "page")
+        assert await get("http", PLAIN, CHALLENGE) == (200, "relayed")
+        if not server_url:
+            assert await get("http", PLAIN, OTHER_CHALLENGE) == (200, "other client")
+
+
+@pytest.mark.parametrize("missing_module", ["rewrite", "proxy_http"])
+def test_enabling_mod_rewrite_is_announced(missing_module, tmp_path, monkeypatch):
+    host = Host("apache2", tmp_path, monkeypatch)
+    monkeypatch.setattr(host.server.module, "list_modules_to_enable", lambda _names: [missing_module])
+    warnings = routes.plan_routes(host.driver, add=[PLAIN]).warnings
+    assert any("<IfModule mod_rewrite.c>" in warning for warning in warnings) == (missing_module == "rewrite")
+
+
 async def test_apache_without_virtual_hosts_gets_the_route(tmp_path, monkeypatch):
     host = Host("apache2", tmp_path, monkeypatch, CONFIGS["apache2"].partition("<VirtualHost")[0])
     host.change_routes(add=[NAME])
@@ -369,7 +398,6 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
         ("nginx", ":80", ":81", "no site listens on port 80"),
         ("nginx", "# the shop", "# BEGIN acme-manager challenge route", "lacks its BEGIN or END"),
         ("nginx", "alias.example.test;", "~^(.+)[.]shop$; set $customer $1;", "numbered captures"),
-        ("apache2", "RewriteEngine on", "RewriteEngine off", "no `RewriteEngine on` of its own"),
         ("haproxy", "mode http", "mode tcp", "no frontend with `mode http`"),
     ],
 )
@@ -381,8 +409,8 @@ def test_site_that_cannot_be_edited_is_left_out(kind, old, new, reason, tmp_path
 
 
 def test_new_route_never_drops_an_existing_route(tmp_path, monkeypatch):
-    config = add_old_route("apache2").replace("DocumentRoot", "RewriteRule ^/a /b\nDocumentRoot")
-    host = Host("apache2", tmp_path, monkeypatch, config)
+    config = add_old_route("nginx").replace("name plain.example.test;", f"name {PLAIN} ~^(.+)[.]shop$; set $shop $1;")
+    host = Host("nginx", tmp_path, monkeypatch, config)
     change = routes.plan_routes(host.driver, add=[NAME])
     assert not change.edits
     assert f"{PLAIN} would lose its challenge route" in change.left_out[NAME]

@@ -3,6 +3,9 @@
 The first `RewriteRule` of a virtual host precedes its other rules, and any `Redirect`, `Alias` or `ProxyPass`. An `If`
 section is merged last, and so lifts the site's access rules, but only for requests that go to the relay.
 
+The rewrite engine is switched on only for challenge requests. At the top of a site, `RewriteEngine on` would activate
+the site's disabled rules, including those in `.htaccess` files.
+
 certbot's own listener rejects a request with the marker. A rule that removed the marker at the top of the site would
 skip either the site's rewrite rules or its `Alias` and `ProxyPass`. The marker is therefore removed only after the site
 has decided to proxy the request.
@@ -12,8 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-
-from msgspec.structs import replace
 
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import (
@@ -38,16 +39,24 @@ INSTRUCTION = (
 _ROUTE_FOLDER = Path("/etc/acme-manager-apache")  # a relative path would start at /srv/www on SUSE
 ROUTE_LINES: Sequence[str] = (f"IncludeOptional {_ROUTE_FOLDER / ROUTE_FILE_PATTERN}",)
 _RELAY_URL = f"http://{RELAY_UPSTREAM}{ACME_CHALLENGE_PATH}"
+_IS_CHALLENGE = f"%{{REQUEST_URI}} =~ m#^{CHALLENGE_PATTERN}$#"
+_REWRITE_MODULE_WARNING = (
+    "Warning: the challenge route needs Apache's module `rewrite`. Enabling that module also activates the rules "
+    "inside `<IfModule mod_rewrite.c>` in all sites and `.htaccess` files. Check your sites if they have such rules."
+)
 _RULES = f"""\
 <IfModule mod_rewrite.c>
 <IfModule mod_proxy_http.c>
-    RewriteEngine on
     RewriteCond %{{QUERY_STRING}} =""
     RewriteRule ^{CHALLENGE_PATTERN}$ {_RELAY_URL}$1 [P]
     <If "%{{REQUEST_FILENAME}} -strmatch 'proxy:{_RELAY_URL}*'">
+        RewriteEngine off
         Require all granted
         ProxyErrorOverride off
     </If>
+    <ElseIf "{_IS_CHALLENGE} && -z %{{QUERY_STRING}}">
+        RewriteEngine on
+    </ElseIf>
     <ElseIf "%{{REQUEST_FILENAME}} =~ /^proxy:/ && %{{QUERY_STRING}} == '{PASS_MARKER}'">
         Options +FollowSymLinks
         RewriteEngine on
@@ -62,14 +71,18 @@ def format_direct_forwarding(names: Sequence[str], upstream: str) -> Sequence[st
     """Return the lines for a virtual host that send all challenges of these names to the server."""
     target = f"http://{upstream}{ACME_CHALLENGE_PATH}"
     hosts = "|".join(name.replace(".", "[.]") for name in names)
+    host_pattern = f"^({hosts})(:[0-9]+)?$"
     return [
-        "RewriteEngine on",
-        f"RewriteCond %{{HTTP_HOST}} ^({hosts})(:[0-9]+)?$ [NC]",
+        f"RewriteCond %{{HTTP_HOST}} {host_pattern} [NC]",
         f"RewriteRule ^{CHALLENGE_PATTERN}$ {target}$1 [P]",
         f"<If \"%{{REQUEST_FILENAME}} -strmatch 'proxy:{target}*'\">",
+        "    RewriteEngine off",
         "    Require all granted",
         "    ProxyErrorOverride off",
         "</If>",
+        f'<ElseIf "{_IS_CHALLENGE} && %{{HTTP_HOST}} =~ m#{host_pattern}#i">',
+        "    RewriteEngine on",
+        "</ElseIf>",
     ]
 
 
@@ -98,6 +111,8 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     )
     if set(request.add) - set(placement.left_out):
         placement.modules = apache.list_modules_to_enable(_MODULES)
+    if "rewrite" in placement.modules:
+        placement.warnings.append(_REWRITE_MODULE_WARNING)
     return placement
 
 
@@ -106,10 +121,7 @@ def _describe_route_file() -> RouteFile:
 
 
 def _read_sites(files: ConfigFiles) -> RoutedSites:
-    sites = [
-        replace(site, obstacle=site.obstacle or _explain_disabled_rules(site.block.children))
-        for site in apache.list_editable_sites(files, *apache.read_configuration(files))
-    ]
+    sites = apache.list_editable_sites(files, *apache.read_configuration(files))
     assert apache.WEB_SERVER.read_sites is not None
     references = apache.WEB_SERVER.read_sites(files).references
     return RoutedSites(files, _describe_route_file(), sites, references, apache.index_sites)
@@ -119,7 +131,7 @@ def _place_in_main_server(files: ConfigFiles, directives: Sequence[Directive], p
     """Add the line outside the virtual hosts, where Red Hat's default configuration serves port 80."""
     path = apache.WEB_SERVER.locate_main_file()
     text = files.read_text(path)
-    obstacle = explain_generated_file(path, text) or _explain_disabled_rules(directives)
+    obstacle = explain_generated_file(path, text)
     if obstacle:
         raise WebServerRefused(obstacle)
     if list_arguments(directives, "rewriterule"):
@@ -130,12 +142,3 @@ def _place_in_main_server(files: ConfigFiles, directives: Sequence[Directive], p
 def _remove_from_main_server(files: ConfigFiles, sites: RoutedSites, placement: RoutePlacement) -> None:
     path = apache.WEB_SERVER.locate_main_file()
     sites.remove_line(placement, path, 0, len(files.read_text(path)))
-
-
-def _explain_disabled_rules(directives: Sequence[Directive]) -> str:
-    """Return an obstacle if `RewriteEngine on` would have no effect, or would activate a site's unused rules."""
-    rewrites = [directive for directive in directives if directive.name in {"rewriteengine", "rewriterule"}]
-    states = [state.lower() for state in list_arguments(rewrites, "rewriteengine")]
-    if rewrites and states[-1:] != ["on"]:
-        return f"the site in {rewrites[0].path} has rewrite settings, but no `RewriteEngine on` of its own"
-    return ""
