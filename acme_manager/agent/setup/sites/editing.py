@@ -28,10 +28,15 @@ class SiteRefused(Exception):
 
 
 def restore_unchanged_text(text: str, before: str, after: str) -> str | None:
-    """Return `before` if a text still equals `after`, else None. If only the routes differ, the result has none."""
-    if text == after:
-        return before
-    return strip_routes(before) if strip_routes(text) == strip_routes(after) else None
+    """Return `before` if a text still equals `after`, else None. Routes may differ.
+
+    If a route was removed or replaced since, the result has no routes.
+    """
+    if strip_routes(text) != strip_routes(after):
+        return None
+    remaining_lines = iter(text.splitlines())
+    has_all_routes = all(line in remaining_lines for line in after.splitlines())
+    return before if has_all_routes else strip_routes(before)
 
 
 def restore_site(site: SiteBlock, change: ChangedSite, *, needs_names: bool = False) -> Sequence[Replacement]:

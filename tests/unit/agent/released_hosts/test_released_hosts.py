@@ -133,7 +133,9 @@ def test_undo_keeps_a_later_edit_of_a_site(host):
     site.write_text(site.read_text().replace("/var/www", "/srv/www"))
     host.run(UNDO_ALL)
     assert has_reloaded_web_server(host)
-    assert site.read_text() == host.read_original_file(name).replace("/var/www", "/srv/www")
+    expected = host.read_original_file(name).replace("/var/www", "/srv/www")
+    comment = " # managed by Certbot"  # comes back only in an unedited site
+    assert site.read_text().replace(comment, "") == expected.replace(comment, "")
 
 
 @on_hosts("0.4.0/nginx")
