@@ -91,6 +91,12 @@ def host(tmp_path, monkeypatch):
         ("return 200;", "return 403;", "status 403 instead of status 200"),
         ("return 200;", "return 444;", "no HTTP response instead of status 200"),
         ("return 200;", "return 301 https://$http_host/;", "redirects in a loop"),
+        (
+            "return 200;",
+            "return 302 https://login.test/?secret;",
+            r"302 to https://login.test/\? instead of status 200",
+        ),
+        ("return 301 https://a.test/;", "return 301 https:///;", "301 to https:/// instead of"),
     ],
 )
 def test_loss_is_rolled_back(host, before, after, loss):
@@ -155,8 +161,13 @@ def test_staging_certificate_is_refused_before_any_client_gets_it(host):
 
 def test_other_difference_is_reported(host):
     host.start("return 200;")
-    (difference,) = host.install("return 200;", "return 302 https://login.test/?secret;").differences
-    assert difference.endswith("status 302 to https://login.test/? instead of status 200")
+    (difference,) = host.install("return 200;", "return 204;").differences
+    assert difference.endswith("status 204 instead of status 200")
+
+
+def test_redirect_with_a_random_part_is_no_loss(host):
+    host.start("return 302 https://login.test/$request_id;")
+    assert NAME in {outcome.name for outcome in host.install().confirmed}
 
 
 def test_port_that_the_web_server_has_for_another_purpose_gets_no_site(monkeypatch, tmp_path):

@@ -112,12 +112,15 @@ class SiteComparison:
         """Wait for the reload, and compare what clients get with the baseline."""
         await self._wait_for_reload()
         after = await self._visit(self._before)
-        losses = self._find_losses(after)
+        varying = set[NameOutcome]()  # redirects with a random part, such as a session ID
+        losses = self._find_losses(after, varying)
         for delay in RETRY_DELAYS_SECONDS:
             if losses:
                 await trio.sleep(delay)
-                after |= await self._visit(losses)
-                losses = self._find_losses(after)
+                retried = await self._visit(losses)
+                varying |= {outcome for outcome in retried if retried[outcome].location != after[outcome].location}
+                after |= retried
+                losses = self._find_losses(after, varying)
         comparer = VisitComparer(self._before, after, self._judge, self._leaves)
         return ComparisonResult(
             losses=_group_messages(losses.items()),
@@ -175,8 +178,10 @@ class SiteComparison:
         leaves = (self._installed[file.path] for file in outcome.after if file.path in self._installed)
         return [leaf for leaf in leaves if is_name_covered(leaf.names, outcome.name)]
 
-    def _find_losses(self, after: Visits) -> Mapping[NameOutcome, str]:
+    def _find_losses(self, after: Visits, varying: Collection[NameOutcome]) -> Mapping[NameOutcome, str]:
         comparer = VisitComparer(self._before, after, self._judge, self._leaves)
+        # An undo changes certificates without installing any, and may bring earlier redirects back.
+        is_undo = not self._installed and any(outcome.before != outcome.after for outcome in self._outcomes)
         losses = {}
         for outcome in after:
             loss = comparer.find_loss(outcome)
@@ -186,6 +191,8 @@ class SiteComparison:
                 loss = loss or comparer.find_serving_error(outcome, leaf)
             if not loss and self._installed:  # an undo may remove HTTPS together with the redirect
                 loss = comparer.find_dropped_redirect(outcome)
+            if not (loss or is_undo or outcome in varying):
+                loss = comparer.find_unplanned_redirect(outcome)
             if loss:
                 losses[outcome] = loss
         return losses

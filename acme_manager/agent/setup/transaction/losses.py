@@ -90,6 +90,20 @@ class VisitComparer:
             "that redirects to HTTPS"
         )
 
+    def find_unplanned_redirect(self, outcome: NameOutcome) -> str:
+        """Return the loss if a start page has gained a redirect, or its redirect has another target."""
+        before = self._before[outcome]
+        after = self._after[outcome]
+        stays_at_own_site = outcome.has_own_site and not (outcome.gains_site or outcome.is_new_address)
+        if not (stays_at_own_site and 0 < before.status < _MIN_ERROR_STATUS and after.is_redirect):
+            return ""
+        if before.is_redirect and before.location == after.location:
+            return ""
+        gains_https = any(other.name == outcome.name and other.before != other.after for other in self._after)
+        if gains_https and not outcome.has_tls and _normalize_url(after.location) == f"https://{outcome.name}/":
+            return ""  # Caddy adds this redirect
+        return f"clients get {after.response} instead of {before.response}"
+
     def find_serving_error(self, outcome: NameOutcome, installed: LeafCertificate) -> str:
         """Return why a name doesn't get the installed certificate with its chain; empty if the name gets both."""
         after = self._after[outcome]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from contextlib import suppress
+from http import HTTPStatus
 
 import attrs
 import h11
@@ -48,6 +49,11 @@ class Visit:
     def list_key_types(self, name: str) -> set[str]:
         """Return the key types of the served certificates that cover a name."""
         return {leaf.key_type for leaf in self.leaves.values() if is_name_covered(leaf.names, name)}
+
+    @property
+    def is_redirect(self) -> bool:
+        """Whether the response sends clients to another URL."""
+        return bool(self.location) and HTTPStatus.MULTIPLE_CHOICES <= self.status < HTTPStatus.BAD_REQUEST
 
     @property
     def response(self) -> str:

@@ -56,3 +56,43 @@ async def test_dropped_redirect_to_https_is_a_loss_except_in_an_undo(
     await sites.record_baseline()
     result = await sites.compare()
     assert bool(result.losses) == (not is_undo and not keeps_redirect)
+
+
+PAGE = Visit(status=200)
+
+
+def redirect_to(location: str) -> Visit:
+    return Visit(status=302, location=location)
+
+
+@pytest.mark.parametrize(
+    ("change", "before", "retries", "is_loss"),
+    [
+        ("route", PAGE, [redirect_to("/maintenance")] * 2, True),
+        ("route", PAGE, [redirect_to("https://a.test/")] * 2, True),
+        ("route", redirect_to("/login"), [redirect_to("/login")], False),
+        ("route", redirect_to("/session/1"), [redirect_to("/session/2"), redirect_to("/session/3")], False),
+        ("route", Visit(status=502), [redirect_to("/login")], False),
+        ("certificate", redirect_to("https://b.test/"), [redirect_to("https:///")] * 2, True),
+        ("certificate", PAGE, [redirect_to("https://a.test/")], False),
+        ("undo", redirect_to("https:///"), [redirect_to("https://b.test/")], False),
+    ],
+)
+async def test_new_redirect_or_target_is_a_loss_unless_it_is_expected_or_varies(
+    monkeypatch: pytest.MonkeyPatch, change: str, before: Visit, retries: list[Visit], is_loss: bool
+) -> None:
+    new_file = Path("new.pem")
+    files = () if change == "route" else (SiteCertificate(path=Path("other.pem")),)
+    outcomes = [
+        NameOutcome(name="a.test", address=("*", 80), before=(), after=(), has_tls=False, has_own_site=True),
+        NameOutcome(name="a.test", address=("*", 443), before=(), after=files),
+    ]
+    monkeypatch.setattr(comparison, "visit_plain_site", AsyncMock(side_effect=[before, *retries]))
+    monkeypatch.setattr(comparison, "visit_tls_site", AsyncMock(return_value=Visit()))
+    monkeypatch.setattr(comparison, "read_configured_leaves", lambda _outcomes: {new_file: Mock()})
+    monkeypatch.setattr(comparison, "CertificateJudge", Mock())
+    monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
+    new_files = [new_file] if change == "certificate" else []
+    sites = comparison.SiteComparison(outcomes, (), Mock(), Mock(), new_files=new_files)
+    await sites.record_baseline()
+    assert bool((await sites.compare()).losses) == is_loss
