@@ -21,7 +21,7 @@ from acme_manager.agent.setup.inventory.jobs import (
     Hook,
     ScheduledJob,
     describe_hooks,
-    list_hook_programs,
+    list_renewal_scripts,
     read_shell_variables,
 )
 from acme_manager.agent.setup.inventory.model import ACME_SH, ClientCertificate
@@ -102,7 +102,7 @@ def _build_certificate(
         paths=list(map(str, [file.parent, *(copy for copy in copies if _may_write(file, copy))])),
         renewal_file=str(file),
         hooks=describe_hooks(hooks, jobs),
-        scripts=[str(file), *list_hook_programs(hooks)],
+        scripts=[str(file), *list_renewal_scripts(hooks, jobs)],
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         needs_port_80=_NO_VALUE in modes and settings.get("Le_HTTPPort", "") in {"", "80"},
         acme_host=extract_acme_host(settings.get("Le_API", "")),

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text, select_absolute_paths
-from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_hook_programs
+from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_renewal_scripts
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.common.config.known_cas import extract_acme_host
@@ -108,7 +108,7 @@ def _read_certificate(
         paths=[str(live_folder), locations.get("archive_dir") or str(home / "archive" / name), *links],
         renewal_file=str(renewal_file),
         hooks=describe_hooks(hooks, jobs),
-        scripts=list_hook_programs(hooks),
+        scripts=list_renewal_scripts(hooks, jobs),
         jobs=list(dict.fromkeys(job.description for job in jobs)),
         is_renewed=is_autorenew_enabled(renewal_file),
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",

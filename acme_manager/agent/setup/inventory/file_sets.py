@@ -116,7 +116,7 @@ def is_below_any(path: Path, parents: Iterable[str]) -> bool:
 
 
 def is_part_of_renewal(file: Path, certificate: ClientCertificate) -> bool:
-    """Return True for the client's own files and the certificate's hooks."""
+    """Return True for the client's own files, the certificate's hooks, and the scripts that run the client."""
     settings = [f"{certificate.home}/{name}" for name in ("live", "renewal", "renewal-hooks", "cli.ini")]
     return is_below_any(file, [*settings, *certificate.paths, *certificate.scripts])
 

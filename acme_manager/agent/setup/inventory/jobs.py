@@ -94,9 +94,10 @@ def describe_hooks(hooks: Iterable[Hook], jobs: Iterable[ScheduledJob]) -> Seque
     return list(dict.fromkeys([*map(str, hooks), *scripts]))
 
 
-def list_hook_programs(hooks: Sequence[Hook]) -> Sequence[str]:
-    """Return the files that these hooks run."""
-    return sorted({hook.program for hook in hooks if hook.program.startswith("/")})
+def list_renewal_scripts(hooks: Iterable[Hook], jobs: Iterable[ScheduledJob]) -> Sequence[str]:
+    """Return the files that a certificate's hooks run, and the scripts with which its jobs run the client."""
+    programs = (hook.program for hook in hooks if hook.program.startswith("/"))
+    return sorted({*programs, *(script for job in jobs for script in job.scripts)})
 
 
 def find_scheduled_jobs(root: Path, programs: Sequence[str]) -> Sequence[ScheduledJob]:

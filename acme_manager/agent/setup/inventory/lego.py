@@ -12,7 +12,7 @@ from acme_manager.agent.setup.inventory.host_files import (
     read_settings_text,
     select_absolute_paths,
 )
-from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_hook_programs
+from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_renewal_scripts
 from acme_manager.agent.setup.inventory.lego_config import expand_config_file
 from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
 from acme_manager.common.config.known_cas import extract_acme_host
@@ -50,7 +50,7 @@ def read_certificates(
                 file=str(metadata_file.with_suffix(".crt")),
                 paths=[str(metadata_file.with_suffix(suffix)) for suffix in _FILE_SUFFIXES],
                 hooks=describe_hooks(hooks, own_jobs),
-                scripts=list_hook_programs(hooks),
+                scripts=list_renewal_scripts(hooks, own_jobs),
                 jobs=list(dict.fromkeys(job.description for job in own_jobs)),
                 needs_port_80=any(map(_listens_on_port_80, own_jobs)),
                 acme_host=_read_acme_host(metadata_file),

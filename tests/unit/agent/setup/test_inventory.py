@@ -302,6 +302,19 @@ def test_script_of_a_job_is_named_and_searched_wherever_it_is(host: Host) -> Non
     assert ("/root/export:2: export reads" in output, host.is_stopped()) == (True, False)
 
 
+def test_script_that_runs_certbot_and_copies_its_files_is_no_reader(host: Host) -> None:
+    host.add_lineage("a.test")
+    host.write(
+        {
+            "etc/cron.d/renew": "0 0 1 * * root bash ROOT/opt/renew.sh\n",
+            "opt/renew.sh": f"#!/bin/sh\ncertbot renew\ncat {LIVE}/fullchain.pem {LIVE}/privkey.pem > ROOT/a.pem\n",
+        }
+    )
+    assert not host.list_candidates()
+    assert "/opt/renew.sh (script of the cron job in /etc/cron.d/renew)" in host.stop()
+    assert host.is_stopped()
+
+
 @pytest.mark.parametrize("output", [">> ROOT/var/log/letsencrypt/cron", "| tee -a ROOT/var/log/letsencrypt/a.log"])
 def test_job_that_appends_to_the_log_of_certbot_is_no_reader(host: Host, output: str) -> None:
     log = f"Storing the certificate:\n{Path(host.add_lineage('a.test')).read_text()}"
