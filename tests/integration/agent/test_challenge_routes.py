@@ -398,6 +398,8 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
         ("nginx", ":80", ":81", "no site listens on port 80"),
         ("nginx", "# the shop", "# BEGIN acme-manager challenge route", "lacks its BEGIN or END"),
         ("nginx", "alias.example.test;", "~^(.+)[.]shop$; set $customer $1;", "numbered captures"),
+        ("apache2", "LoadModule mpm", "# Ansible managed\nLoadModule mpm", "another program generates"),
+        ("haproxy", "defaults\n", "# Ansible managed\ndefaults\n", "another program generates"),
         ("haproxy", "mode http", "mode tcp", "no frontend with `mode http`"),
     ],
 )
@@ -406,6 +408,19 @@ def test_site_that_cannot_be_edited_is_left_out(kind, old, new, reason, tmp_path
     change = routes.plan_routes(host.driver, add=[NAME])
     assert host.server.config not in [edit.path for edit in change.edits]
     assert reason in change.left_out[NAME]
+    assert (NAME in change.needs_manual_route) == (reason == "another program generates")
+
+
+async def test_apache_with_global_rewrite_rules_works_with_the_manual_line(tmp_path, monkeypatch):
+    rules = "RewriteEngine on\nRewriteRule ^ https://other.example.test/ [R]\n"
+    main_server = CONFIGS["apache2"].partition("<VirtualHost")[0]
+    host = Host("apache2", tmp_path, monkeypatch, main_server + rules)
+    change = routes.plan_routes(host.driver, add=[NAME])
+    assert NAME in change.needs_manual_route
+    write_edits(change.edits)
+    host.write_config(f"{main_server}{apache.ROUTE_LINES[0]}\n{rules}")
+    async with host.running():
+        assert await get("http", NAME, CHALLENGE) == (200, "relayed")
 
 
 def test_new_route_never_drops_an_existing_route(tmp_path, monkeypatch):

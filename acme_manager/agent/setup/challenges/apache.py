@@ -13,7 +13,7 @@ has decided to proxy the request.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
@@ -26,7 +26,7 @@ from acme_manager.agent.setup.challenges.model import (
 )
 from acme_manager.agent.setup.challenges.sites import RoutedSites, RouteFile
 from acme_manager.agent.setup.web_servers import apache
-from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
+from acme_manager.agent.setup.web_servers.change import explain_generated_file
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTP_PORT, Directive, list_arguments, split_host_and_port
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER
@@ -102,7 +102,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
         if not request.needs_relay:
             _remove_from_main_server(files, sites, placement)
         elif (request.add or earlier.has_global_route) and not sites.has_global_route:
-            _place_in_main_server(files, directives, placement)
+            _place_in_main_server(files, directives, placement, request.add)
     else:
         placement = sites.place_route(request)
         sites.restore_lines(placement, earlier, [edit.path for edit in files.edits])
@@ -127,16 +127,20 @@ def _read_sites(files: ConfigFiles) -> RoutedSites:
     return RoutedSites(files, _describe_route_file(), sites, references, apache.index_sites)
 
 
-def _place_in_main_server(files: ConfigFiles, directives: Sequence[Directive], placement: RoutePlacement) -> None:
+def _place_in_main_server(
+    files: ConfigFiles, directives: Sequence[Directive], placement: RoutePlacement, names: Collection[str]
+) -> None:
     """Add the line outside the virtual hosts, where Red Hat's default configuration serves port 80."""
     path = apache.WEB_SERVER.locate_main_file()
     text = files.read_text(path)
     obstacle = explain_generated_file(path, text)
-    if obstacle:
-        raise WebServerRefused(obstacle)
     if list_arguments(directives, "rewriterule"):
-        raise WebServerRefused("port 80 has no virtual host, and the route must precede the global rewrite rules")
-    placement.insert(path, text, len(text), ROUTE_LINES)
+        obstacle = "the route must precede the global rewrite rules"
+    if obstacle:
+        reason = f"{obstacle}. Port 80 has no virtual host, so the route's line belongs into {path}, before any rules"
+        placement.leave_to_user(names, reason)
+    else:
+        placement.insert(path, text, len(text), ROUTE_LINES)
 
 
 def _remove_from_main_server(files: ConfigFiles, sites: RoutedSites, placement: RoutePlacement) -> None:

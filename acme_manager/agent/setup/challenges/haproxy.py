@@ -83,11 +83,14 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     path = haproxy.CONFIG
     text = files.read_text(path)
     frontends = list(_list_web_frontends(parse_haproxy_config(text, path)))
-    obstacle = explain_generated_file(path, text)
-    if obstacle:
-        raise WebServerRefused(obstacle)
     if not any(map(list_http_binds, frontends)):
-        raise WebServerRefused(f"{path} has no frontend with `mode http` on port 80")
+        raise WebServerRefused(f"{path} has no frontend with `mode http` on port 80: add one, or use DNS-01")
+    obstacle = explain_generated_file(path, text)
+    if obstacle and (request.remove or has_route(files)):  # the marked lines would be removed
+        raise WebServerRefused(obstacle)
+    if obstacle:
+        placement.leave_to_user(request.add, obstacle)
+        return placement
     for frontend in frontends:
         # HAProxy warns about rules that are not in the order of their evaluation.
         offset = _find_rule_offset(frontend, {"http-request", "redirect", "use_backend", "use-server"})

@@ -48,8 +48,14 @@ class RoutePlacement:
     edited_sites: set[str] = attrs.field(factory=set)  # the keys of the sites whose include line is the agent's
     route_file_edits: Sequence[ConfigFileEdit] = ()
     left_out: dict[str, str] = attrs.field(factory=dict)
+    needs_manual_route: set[str] = attrs.field(factory=set)
     warnings: list[str] = attrs.field(factory=list)
     modules: Sequence[str] = ()  # of Apache, to enable
+
+    def leave_to_user(self, names: Collection[str], reason: str) -> None:
+        """Leave out names whose route works once the user adds its lines."""
+        self.left_out |= dict.fromkeys(names, reason)
+        self.needs_manual_route.update(names)
 
     def insert(self, path: Path, text: str, offset: int, lines: Iterable[str], indentation: str = "") -> None:
         """Insert lines at an offset of a file's text, or after that line if the rest is blank or a comment."""

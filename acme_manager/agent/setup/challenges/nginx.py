@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -88,18 +89,24 @@ def _describe_route_file() -> RouteFile:
 
 
 def _read_sites(files: ConfigFiles) -> RoutedSites:
-    sites = [replace(site, obstacle=_find_obstacle(files, site)) for site in nginx.read_editable_sites(files)]
+    sites = [  # how a site selects its certificate is no obstacle
+        replace(site, obstacle=explain_generated_file(site.block.path, files.read_text(site.block.path)))
+        for site in nginx.read_editable_sites(files)
+    ]
     references = read_nginx_sites(files, nginx.WEB_SERVER.locate_main_file()).references
-    return RoutedSites(files, _describe_route_file(), sites, references, nginx.index_sites)
+    return RoutedSites(
+        files, _describe_route_file(), sites, references, nginx.index_sites, partial(_explain_conflict, files)
+    )
 
 
-def _find_obstacle(files: ConfigFiles, site: EditableSite) -> str:
-    """Return why a site can't get the include line. How the site selects its certificate is no obstacle."""
+def _explain_conflict(files: ConfigFiles, site: EditableSite) -> str:
+    """Return why the include line would break a site; empty if the line is safe."""
     block = site.block
     text = files.read_text(block.path)
     if any(map(_NUMBERED_GROUP.match, site.names)) and _NUMBERED_CAPTURE.search(text, block.start, block.end):
         return (
             f"the `server_name` in {block.path} has numbered captures, which the route's regular expression would "
-            "reset: use named captures, such as `(?<name>…)`"
+            "reset: change them to named captures, such as `(?<name>…)` with `$name` instead of `$1`. Then the "
+            "command can add the route"
         )
-    return explain_generated_file(block.path, text)
+    return ""

@@ -72,12 +72,12 @@ def plan_routes(
 
     `keep` has all other names that need a route on this host. Their sites keep the route, and without any name in `add`
     or `keep`, the route's file is deleted. Routes of release 0.5.0 are replaced. The change's `left_out` has the names
-    that need a manual route. The change builds on `earlier_edits`. Raises AcmeManagerError, also if a route can't be
-    removed.
+    that get no route. `format_manual_route` is the fix only for those in `needs_manual_route`: the other reasons have
+    their own advice. The change builds on `earlier_edits`. Raises AcmeManagerError, also if a route can't be removed.
     """
     if get_web_server_name(server) not in _SYNTAXES:
         reason = f"the install command can't add a challenge route to {server.kind.name}"
-        return WebServerConfigChange(edits=(), left_out=dict.fromkeys(add, reason))
+        return WebServerConfigChange(edits=(), left_out=dict.fromkeys(add, reason), needs_manual_route=add)
     try:
         server.require_safe_to_run(())
         if add:
@@ -118,7 +118,11 @@ def _write_route(
         if after != before:
             edits.append(ConfigFileEdit(path=path, before=before, after=after))
     return WebServerConfigChange(
-        edits=edits, modules=placement.modules, left_out=placement.left_out, warnings=placement.warnings
+        edits=edits,
+        modules=placement.modules,
+        left_out=placement.left_out,
+        needs_manual_route=placement.needs_manual_route,
+        warnings=placement.warnings,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
@@ -61,7 +61,10 @@ class RouteFile:
 
 
 class RoutedSites:
-    """The sites of one configuration, some of which include the route's file."""
+    """The sites of one configuration, some of which include the route's file.
+
+    A site's `obstacle` says why the user has to add the line. `explain_conflict` says why the line would break a site.
+    """
 
     def __init__(
         self,
@@ -70,7 +73,9 @@ class RoutedSites:
         sites: Sequence[EditableSite],
         references: Iterable[FileReference],
         index_sites: SiteIndexer,
+        explain_conflict: Callable[[EditableSite], str] = lambda _site: "",
     ) -> None:
+        self._explain_conflict = explain_conflict
         self._files = files
         self._route_file = route_file
         self._sites = sites
@@ -94,13 +99,14 @@ class RoutedSites:
         placement = RoutePlacement(edited_sites=self._route_file.read_edited_sites(self._files))
         for name in sorted(request.add):
             own_sites, default_sites = self._find_sites(name)
-            obstacle = self._find_obstacle(own_sites, default_sites)
-            if obstacle:
-                placement.left_out[name] = obstacle
+            http_sites = _select_http_sites(own_sites) or _select_http_sites(default_sites)
+            if all(map(self._get_obstacle, http_sites)):
+                self._leave_out(placement, name, http_sites)
                 continue
             for site in dict.fromkeys([*own_sites, *default_sites]):
-                if self._get_obstacle(site):
-                    placement.warnings.append(f"One site for {name} gets no challenge route: {site.obstacle}.")
+                obstacle = self._get_obstacle(site)
+                if obstacle:
+                    placement.warnings.append(f"One site for {name} gets no challenge route: {obstacle}.")
                 elif not self._has_route(site):
                     self._insert_line(placement, site.block)
                     placement.edited_sites |= _list_site_keys(site)
@@ -116,7 +122,7 @@ class RoutedSites:
         """Give the line to the sites in these files that have a port and name which had the route `earlier`."""
         routed = {key for site in earlier._sites if earlier._has_route(site) for key in _list_site_keys(site)}
         for site in self._sites:
-            lacks_line = site.block.path in paths and not (site.obstacle or self._has_route(site))
+            lacks_line = site.block.path in paths and not (self._has_route(site) or self._get_obstacle(site))
             if lacks_line and routed & _list_site_keys(site):
                 self._insert_line(placement, site.block)
 
@@ -138,7 +144,7 @@ class RoutedSites:
         return (site.block.path, site.block.start) in self._routed_positions
 
     def _get_obstacle(self, site: EditableSite) -> str:
-        return "" if self._has_route(site) else site.obstacle
+        return "" if self._has_route(site) else self._explain_conflict(site) or site.obstacle
 
     def _find_sites(self, name: str) -> tuple[Sequence[EditableSite], Sequence[EditableSite]]:
         """Return a name's own sites, and the default sites at the addresses where the name has no site."""
@@ -153,13 +159,19 @@ class RoutedSites:
     def _collect_sites(self, names: Iterable[str]) -> set[EditableSite]:
         return {site for name in names for sites in self._find_sites(name) for site in sites}
 
-    def _find_obstacle(self, own_sites: Sequence[EditableSite], default_sites: Sequence[EditableSite]) -> str:
-        """Return why a name can't get a route on port 80; empty if the name can."""
-        for sites in (own_sites, default_sites):
-            obstacles = [self._get_obstacle(site) for site in sites if site.http_addresses]
-            if obstacles:
-                return obstacles[0] if all(obstacles) else ""
-        return "no site listens on port 80"
+    def _leave_out(self, placement: RoutePlacement, name: str, http_sites: Sequence[EditableSite]) -> None:
+        """Record why none of a name's sites on port 80 gets the route."""
+        conflicts = [conflict for site in http_sites if (conflict := self._explain_conflict(site))]
+        if conflicts:
+            placement.left_out[name] = conflicts[0]
+        elif http_sites:
+            placement.leave_to_user([name], http_sites[0].obstacle)
+        else:
+            placement.left_out[name] = "no site listens on port 80: add such a site for the name, or use DNS-01"
+
+
+def _select_http_sites(sites: Iterable[EditableSite]) -> Sequence[EditableSite]:
+    return [site for site in sites if site.http_addresses]
 
 
 def _list_site_keys(site: EditableSite) -> set[str]:
