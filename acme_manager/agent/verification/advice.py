@@ -184,7 +184,7 @@ async def _describe_wrong_served_certificate(
     # A service that can't reload its configuration may not start again, so a restart could cause an outage.
     instruction = _FIX_FAILED_RELOAD if reload_failed else await get_reload_instruction(observation.listener)
     if observation.other_file and not reload_failed:  # a failed command may be the command that updates a copy
-        instruction = _advise_switch_from_other_file(observation, instruction)
+        instruction = _advise_switch_from_other_file(observation, installed, instruction)
     elif observation.status is ServedNameStatus.EXPIRED and not shares_name(served, installed):
         instruction = f"{_USE_FILES_IN} {observation.folder}, then {instruction}. {_get_final_step(observation)}"
     sites = format_truncated_name_list(dict.fromkeys(member.name for member in group))
@@ -203,13 +203,21 @@ def _describe_stopped_renewal(observation: ServedCertificateObservation) -> str:
     return f"Nothing renews that certificate, because {observation.stopped_client}'s renewal is stopped. "
 
 
-def _advise_switch_from_other_file(observation: ServedCertificateObservation, reload_instruction: str) -> str:
+def _advise_switch_from_other_file(
+    observation: ServedCertificateObservation, installed: LeafCertificate, reload_instruction: str
+) -> str:
     """Return the fix for a service that is configured with another file. A restored site has also lost its route."""
     if observation.has_install_command:
         name = observation.identity.rpartition("/")[2]
+        install = f"run `acme-manager host add {quote(name)}`, and the printed command on this host"
+        missing = sorted(other for other in observation.leaf.names if not is_name_covered(installed.names, other))
+        if missing and shares_name(observation.leaf, installed):  # a report has no room for further sentences
+            options = " ".join(f"--add-domain {quote(other)}" for other in missing)
+            update = f"acme-manager certificate update {quote(name)} {options}"
+            return f"unless the additional names are unused, run `{update}`. Then {install}"
         return (
-            f"run `acme-manager host add {quote(name)}`, and the printed command on this host. That command switches "
-            f"the site from {observation.other_file}. Copy its changes into any template of the site"
+            f"{install}. That command switches the site from {observation.other_file}. Copy its changes into any "
+            "template of the site"
         )
     return (
         f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {reload_instruction}. "
@@ -250,7 +258,7 @@ def _describe_foreign_certificate(observation: ServedCertificateObservation, ins
     else:
         description = f"an unmanaged certificate (serial {served.serial})"
     if observation.other_file:
-        switch = _advise_switch_from_other_file(observation, "reload the service")
+        switch = _advise_switch_from_other_file(observation, installed, "reload the service")
         stopped_renewal = _describe_stopped_renewal(observation)
         advice = f"the service is configured with another file. {stopped_renewal}To fix this: {switch}"
     return f"{observation.listener} serves {description} for {observation.name}: {advice}"

@@ -116,3 +116,7 @@ async def test_site_that_returns_to_the_old_files_gets_the_fix(host, write, monk
     message = await find_fault()
     assert "Nothing renews that certificate, because certbot's renewal is stopped" in message
     assert f"run `acme-manager host add {NAME}`" in message
+    assert "--add-domain" not in message
+    served = replace(served, names=type(served.names)([NAME, "shop.example.com"]))  # as after `certbot --expand`
+    message = await find_fault()
+    assert 0 < message.find(f"update {NAME} --add-domain shop.example.com`") < message.find("host add")
