@@ -47,6 +47,14 @@ _TLS_1_3_WARNING = (
     "Warning: some versions of HAProxy, such as 2.6, still send {file} to clients that offer only TLS 1.3. To prevent "
     "that, move the file out of its folder or bundle. If other names need the file, list them with it in a `crt-list`."
 )
+_DEFAULT_WARNING = (
+    "Warning: HAProxy's default certificate, which clients without SNI get, changes from {old} to {new}. The default "
+    "is the first certificate of the `bind` line."
+)
+_LINK_NOTE = (
+    "HAProxy still loads the link {file} with its folder. Before you stop the old ACME client or delete its files, "
+    "remove {files}, and reload HAProxy. An undo needs the link again."
+)
 
 
 class _Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,6 +220,8 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
     changed_binds = _read_binds(PlannedConfigFiles([*files.edits, *edits]), new)
     for before, after, replaced in zip(binds, changed_binds, replaced_files, strict=True):
         _require_list_options_kept(before, after)
+        warnings += _describe_changed_default(before, after)
+        warnings += _describe_replaced_links(after, replaced, new)
         warnings += (
             _TLS_1_3_WARNING.format(file=entry.certificate.path)
             for entry in after.entries
@@ -300,7 +310,35 @@ def _add_certificate(
         text = files.read_text(CONFIG)[line.start : line.end]
         end = bind.entries[-1].option.end if bind.entries else line.start + len(text.partition("#")[0].rstrip())
         offset = min(offsets, default=end)
-        yield CONFIG, Replacement(offset, offset, f" crt {new.file}")
+        files_to_add = [new.file]
+        if bind.entries and offset < bind.entries[0].option.start and _needs_default_option(bind, replaced_files):
+            files_to_add.insert(0, bind.entries[0].certificate.path)
+        yield CONFIG, Replacement(offset, offset, "".join(f" crt {file}" for file in files_to_add))
+
+
+def _needs_default_option(bind: _Bind, replaced_files: Collection[Path]) -> bool:
+    """Return True if the first certificate of a folder or list needs its own `crt` option to remain the default."""
+    default = bind.entries[0]
+    if bind.strict_sni or default.certificate.path in replaced_files:
+        return False
+    return not (default.filters or default.list_options or re.search(r"""[\s"'#\\]""", str(default.certificate.path)))
+
+
+def _describe_changed_default(before: _Bind, after: _Bind) -> Iterator[str]:
+    """Yield a warning if the certificate for clients without SNI loses a name."""
+    for old, successor in product(before.select_certificates(UNKNOWN_NAME), after.select_certificates(UNKNOWN_NAME)):
+        if old.is_usable and not all(is_name_covered(successor.names, name) for name in old.names):
+            yield _DEFAULT_WARNING.format(old=old.path, new=successor.path)
+
+
+def _describe_replaced_links(bind: _Bind, replaced_files: Collection[Path], new: NewCertificate) -> Iterator[str]:
+    """Yield a note for each link in a folder that HAProxy keeps loading, although no name needs its certificate."""
+    for entry in bind.entries:
+        file = entry.certificate.path
+        is_redundant = file in replaced_files and all(new.takes_name(name, [entry.certificate]) for name in entry.names)
+        if is_redundant and not entry.is_single_file and file.is_symlink():
+            key_file = Path(f"{file}.key")
+            yield _LINK_NOTE.format(file=file, files=f"{file} and {key_file}" if key_file.exists() else file)
 
 
 def _plan_sni_filters(

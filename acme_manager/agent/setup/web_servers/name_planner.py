@@ -137,6 +137,12 @@ class NamePlanner:
         names = {name for certificate in self._read_certificates(site) for name in certificate.names}
         return not names or is_name_covered(names, name)
 
+    def _takes_all_names(self, certificates: Sequence[SiteCertificate]) -> bool:
+        """Return True if no name needs a site's certificates any more, whichever names the site's patterns match."""
+        is_known = bool(certificates) and all(certificate.names for certificate in certificates)
+        names = (name for certificate in certificates for name in certificate.names)
+        return is_known and all(self._new.takes_name(name, certificates) for name in names)
+
     def _list_unlisted_names(self, site: EditableSite) -> Sequence[str]:
         """Return the names that work at a catch-all site through its certificates."""
         certificates = self._read_certificates(site) if site.is_catch_all else ()
@@ -154,7 +160,8 @@ class NamePlanner:
         previous = new.mark_retained_certificates(site.certificate_files, names)
         in_place = SiteEdit(site=site, site_names=site.names, previous=previous)
         remaining = [name for name in site.names if name not in names]
-        working = [name for name in remaining if self._may_cover(site, name) or set(name) & set("*?~")]
+        patterns = [] if self._takes_all_names(existing) else [name for name in remaining if set(name) & set("*?~")]
+        working = [name for name in remaining if self._may_cover(site, name) or name in patterns]
         unlisted = [name for name in self._list_unlisted_names(site) if not new.takes_name(name, existing)]
         has_unknown_names = (
             site.is_catch_all and not site.names and not all(certificate.names for certificate in existing)

@@ -74,8 +74,8 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     for certificate in (old, new):
         certificate.rename(tmp_path / "both" / certificate.name)
     config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
-    # The first site with a name is shown, and the other site keeps its own.
-    assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
+    # The first certificate with a name is served, and the folder's first certificate remains the default.
+    assert f"+  bind *:443 ssl crt {tmp_path}/both/{new.name} crt {new}.2 crt {tmp_path}/both" in applied(
         plan(haproxy, ["www.example.com"], [f"{new}.2"])
     )
     listed = tmp_path / "crt-list.txt"
