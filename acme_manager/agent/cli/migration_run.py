@@ -25,10 +25,10 @@ from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.routes import MigrationRoutes
 from acme_manager.agent.setup.migration.sites import SitePlans, build_enrollment, list_plans, plan_sites
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
-from acme_manager.agent.setup.name_results import list_name_results
 from acme_manager.agent.setup.old_clients import stop_renewals
-from acme_manager.agent.setup.plan import HostSetupPlan, describe_displaced_file, render_agent_configs
 from acme_manager.agent.setup.removed_entries import forget_removed_entry
+from acme_manager.agent.setup.sites.name_results import list_name_results
+from acme_manager.agent.setup.sites.switching import HostSetupPlan, describe_displaced_file, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption

@@ -14,7 +14,7 @@ from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED
 from acme_manager.agent.setup.agent_files import AgentInstallation, list_undoable_setups
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.plan import require_main_file_in_use
+from acme_manager.agent.setup.sites.switching import require_main_file_in_use
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import (

@@ -20,10 +20,10 @@ from acme_manager.agent.setup.agent_service import start_agent_service
 from acme_manager.agent.setup.certificate_route import CertificateRoute, plan_certificate_route
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.name_results import NameResult, NameStatus, list_name_results
 from acme_manager.agent.setup.new_host import record_left_out_names
-from acme_manager.agent.setup.old_file_lines import describe_old_file_lines
-from acme_manager.agent.setup.plan import AgentConfigs, HostSetupPlan, plan_host_setup, render_agent_configs
+from acme_manager.agent.setup.sites.name_results import NameResult, NameStatus, list_name_results
+from acme_manager.agent.setup.sites.old_file_lines import describe_old_file_lines
+from acme_manager.agent.setup.sites.switching import AgentConfigs, HostSetupPlan, plan_host_setup, render_agent_configs
 from acme_manager.agent.setup.switch import switch_sites
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.plan import HostSetupPlan
+from acme_manager.agent.setup.sites.switching import HostSetupPlan
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interruption

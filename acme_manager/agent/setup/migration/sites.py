@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
-from acme_manager.agent.setup.name_results import list_name_results
 from acme_manager.agent.setup.new_host import HostEnrollment
-from acme_manager.agent.setup.old_file_lines import OldFileLines
-from acme_manager.agent.setup.plan import HostSetupPlan, plan_host_setup
+from acme_manager.agent.setup.sites.name_results import list_name_results
+from acme_manager.agent.setup.sites.old_file_lines import OldFileLines
+from acme_manager.agent.setup.sites.switching import HostSetupPlan, plan_host_setup
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.certificate import Certificate

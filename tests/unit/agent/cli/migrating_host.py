@@ -13,7 +13,7 @@ from acme_manager.agent.cli import migration_run, setup_host, setup_migration
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import certificate_route, host_route, plan, reload_hooks
+from acme_manager.agent.setup import certificate_route, host_route, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enroller import HostEnroller
@@ -21,6 +21,7 @@ from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import sites as inventory_sites
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.setup.migration import client, proposal, routes
+from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.targets import local
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction import addresses, apply
@@ -193,7 +194,7 @@ class MigratingHost:
 
     def _replace_programs(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
-        for module in (plan, reload_hooks):
+        for module in (switching, reload_hooks):
             monkeypatch.setattr(module, "SYSTEMD_RUNTIME_DIR", self.root / "none")
         for module in (setup_migration, proposal, routes, certificate_route):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
@@ -202,7 +203,7 @@ class MigratingHost:
         monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)
         monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
         monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
-        monkeypatch.setattr(plan, "list_running_config_files", lambda _: [])
+        monkeypatch.setattr(switching, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(inventory_sites, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(WebServerDriver, "is_installed", True)
         monkeypatch.setattr(WebServerDriver, "is_running", True)

@@ -21,9 +21,10 @@ from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup import agent_service, plan, reload_hooks
+from acme_manager.agent.setup import agent_service, reload_hooks
 from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
@@ -49,12 +50,12 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setenv("ACME_MANAGER_CODE", CODE)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
     monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
-    monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
+    monkeypatch.setattr(switching, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(reload_hooks, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)  # whatever this machine has there
     monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
     monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
-    monkeypatch.setattr(plan, "list_running_config_files", lambda _: [])
+    monkeypatch.setattr(switching, "list_running_config_files", lambda _: [])
 
     def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
         assert error or not for_good, "the code is used"
@@ -428,7 +429,7 @@ def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     assert "leave nginx unchanged?" in output
     with pytest.raises(AssertionError, match="the code is used"):
         setup("--yes")
-    monkeypatch.setattr(plan, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(switching, "SYSTEMD_RUNTIME_DIR", tmp_path)
     monkeypatch.setattr(WebServerDriver, "is_running", False)
     assert "nginx is not running: start it" in setup("--yes")[1]
 
@@ -493,7 +494,7 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     before = "server { listen 80; server_name a.test; }"
     nginx_site.write_text(before)
     instances = [[tmp_path / "other.conf"]]
-    monkeypatch.setattr(plan, "list_running_config_files", lambda _: instances)
+    monkeypatch.setattr(switching, "list_running_config_files", lambda _: instances)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     code, output = setup("--yes")
     assert (code, nginx_site.read_text()) == (3, before)

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from acme_manager.agent.setup.name_results import NameStatus, list_name_results
+from acme_manager.agent.setup.sites.name_results import NameStatus, list_name_results
 from acme_manager.agent.setup.web_servers import caddy, nginx
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.support.self_signed import write_certificate

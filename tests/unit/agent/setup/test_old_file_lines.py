@@ -8,7 +8,7 @@ import pytest
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import sites
-from acme_manager.agent.setup.old_file_lines import OldFileLines
+from acme_manager.agent.setup.sites.old_file_lines import OldFileLines
 from acme_manager.agent.setup.web_servers import apache, haproxy, nginx
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.support.tls import authority

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.plan import HostSetupPlan
+from acme_manager.agent.setup.sites.switching import HostSetupPlan
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
 from acme_manager.agent.web_config.model import ANY_ADDRESS
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
