@@ -4,43 +4,49 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from functools import partial
 
 import trio
-from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceChangeFlags
-from acme_manager.agent.cli.setup_dialogue import confirm, print_lines
+from acme_manager.agent.cli.setup_dialogue import (
+    EXIT_NOT_SERVED,
+    NOTHING_CHANGED,
+    confirm,
+    print_lines,
+    print_plan,
+    print_port_80_conflict,
+)
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
-from acme_manager.agent.cli.setup_session import EXIT_NOT_SERVED, SetupSession
-from acme_manager.agent.cli.setup_target import apply_target_plan, plan_target
-from acme_manager.agent.cli.setup_web_server import plan_web_server_install
 from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
-from acme_manager.agent.setup.agent_service import is_agent_service_enabled, restart_running_agent_service
-from acme_manager.agent.setup.enroller import HostEnroller, UnfinishedSetup
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.apply.model import ServerSession
+from acme_manager.agent.setup.apply.runner import apply_plan
+from acme_manager.agent.setup.desired.install import build_state_with_changed_service, plan_target
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.install_session import InstallSession, follow_service_change
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.requests import InstallRequest
 from acme_manager.agent.setup.new_host import EnrolledEntry, HostEnrollment
+from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.service_lookup import (
     describe_next_verification,
     find_service,
     get_service_key,
 )
-from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK, TargetDialogue, describe_setting
 from acme_manager.agent.setup.targets.local_existing import derive_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.targets.remote.existing import derive_remote_target, list_delivered_entries
 from acme_manager.agent.setup.targets.trust import plan_trust_target
-from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.cli.goflags import exit_with_usage_error
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import Conflict, NotFound
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
-from acme_manager.domain.targets.catalogue import require_target
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, require_target
 from acme_manager.domain.targets.model import Target, TargetGroup
 
 
@@ -72,7 +78,7 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
         is_install=False,
     )
     return _confirm_and_apply(
-        places, name, plan_target(request), dialogue, flags, key=request.existing_key, enrollment=enrollment
+        host, name, plan_target(request), dialogue, flags, key=request.existing_key, enrollment=enrollment
     )
 
 
@@ -84,9 +90,10 @@ def _change_trust_export(places: AgentInstallation, name: str, export: TrustExpo
     target = require_target(export.target)
     _reject_foreign_flags(name, target, flags)
     dialogue = _create_dialogue(target, flags)
-    plan = plan_trust_target(HostEnroller.for_enrolled_host(places), dialogue, export.issuer, export.key)
+    host = HostEnroller.for_enrolled_host(places)
+    plan = plan_trust_target(host, dialogue, export.issuer, export.key)
     enrollment = HostEnrollment(owner="", names=(), entry={}, token="", trusted_issuer=export.issuer)
-    return _confirm_and_apply(places, name, plan, dialogue, flags, key=export.key, enrollment=enrollment)
+    return _confirm_and_apply(host, name, plan, dialogue, flags, key=export.key, enrollment=enrollment)
 
 
 def _create_dialogue(target: Target, flags: ServiceChangeFlags) -> TargetDialogue:
@@ -97,9 +104,9 @@ def _create_dialogue(target: Target, flags: ServiceChangeFlags) -> TargetDialogu
 
 
 def _confirm_and_apply(
-    places: AgentInstallation,
+    host: HostEnroller,
     name: str,
-    plan: TargetPlan,
+    service: TargetPlan,
     dialogue: TargetDialogue,
     flags: ServiceChangeFlags,
     *,
@@ -107,46 +114,25 @@ def _confirm_and_apply(
     enrollment: HostEnrollment,
 ) -> int:
     """Change the service or destination that has `key` so far, and return the exit code."""
-    print_lines(plan.summary)
+    facts = HostFacts(host.places)
+    local_key = "" if dialogue.target.group is TargetGroup.REMOTE else key
+    plan = plan_host(facts, build_state_with_changed_service(name, enrollment.title, service, local_key=local_key))
+    print_plan(plan)
     if flags.dry_run or not confirm(dialogue.prompter, f"Change {name} as described?", assume_yes=flags.yes):
-        print("Nothing was changed.")
+        print(NOTHING_CHANGED)
         return 0 if flags.dry_run else 1
-    is_on_this_host = dialogue.target.group is not TargetGroup.REMOTE
-    changes = [line for line in plan.summary if line.startswith(CHANGE_MARK)]
-    record = HostSetupMetadata(
-        name=enrollment.title,
-        web_server="",
-        own=[str(path.absolute()) for path in (places.config, *plan.own_files)],
-        edited=(),
-        uses=(),
-        was_enabled=is_agent_service_enabled(places),
-        permissions=read_service_permissions(places.load_config(pull_only=True)),
-        description="\n".join([f"the change of {name}, which was:", *changes]),
-        changed_service=key if is_on_this_host else "",
-    )
-    with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
-        result = apply_target_plan(plan, places, interruption)
-        _update_unfinished_setup(places, dialogue.target, enrollment, key, plan.key)
-        if is_on_this_host and plan.own_files:  # a new sandbox takes effect at a start
-            restart_running_agent_service(places)
+    result = apply_plan(facts, plan, print_lines, ServerSession(host))
+    follow_service_change(host.places, dialogue.target, enrollment, key, service.key)
+    print_port_80_conflict(result)
+    assert result.service is not None
     saved_name = dialogue.answers.get("name") or name
-    print(*result.notes, f"\nThe settings of {saved_name} are saved.", *result.lines, sep="\n")
-    if result.is_complete:
+    print_lines([*result.service.notes, f"\nThe settings of {saved_name} are saved.", *result.service.lines])
+    if result.service.is_complete:
         return 0
-    print(describe_next_verification(plan.key))
-    if changes:
+    print(describe_next_verification(service.key))
+    if any(line.startswith(CHANGE_MARK) for line in service.summary):
         print("To revert this change, run `sudo acme-manager-client setup --undo`.")
     return EXIT_NOT_SERVED
-
-
-def _update_unfinished_setup(
-    places: AgentInstallation, target: Target, enrollment: HostEnrollment, old_key: str, new_key: str
-) -> None:
-    """Keep `setup --retry` from bringing back the answers or the certificate that this command has replaced."""
-    setup = UnfinishedSetup.find_for_service(places, old_key)
-    if setup:
-        answers = {**setup.answers, **{question.flag: "" for question in target.questions}}
-        replace(setup, service_key=new_key, answers=answers, enrollment=enrollment).save(places)
 
 
 def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) -> None:
@@ -212,9 +198,10 @@ def _switch_web_server(
         raise Conflict(f"{identity} has none of the names of {service.identity}: choose another --certificate")
     print(f"This switches the sites of {service.name} for which {identity} is valid:")
     print(describe_setting("certificate", service.identity, identity))
-    setup = UnfinishedSetup(
+    request = InstallRequest(
         url=host.url, pinned_key=host.tls.tls_pinned_key, web_server=web_server, replace=True, enrollment=enrollment
     )
-    session = SetupSession(host=host, setup=setup, flags=SetupFlags(yes=flags.yes, dry_run=flags.dry_run))
-    prompter = SettingPrompter()
-    return run_install_command(session, prompter, partial(plan_web_server_install, session, prompter))
+    setup_flags = SetupFlags(yes=flags.yes, dry_run=flags.dry_run)
+    return run_install_command(
+        InstallSession(host, request), require_target(DEFAULT_TARGET_ID), SettingPrompter(), setup_flags
+    )

@@ -5,24 +5,23 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 
 import attrs
+from msgspec.structs import replace
 
+from acme_manager.agent.cli.setup_dialogue import ask_for_server, build_agent_tls_flags, lock_setup
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_migration import migrate_host
 from acme_manager.agent.cli.setup_old_clients import stop_old_clients
 from acme_manager.agent.cli.setup_option_copies import copy_tls_options
-from acme_manager.agent.cli.setup_session import contact_server
-from acme_manager.agent.cli.setup_target import plan_target_install
 from acme_manager.agent.cli.setup_undo import undo_setups
-from acme_manager.agent.cli.setup_web_server import plan_web_server_install
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import UnfinishedSetup
-from acme_manager.agent.setup.migration.state import find_migration_to_retry, lock_migrations
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.install_session import InstallSession
+from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -104,31 +103,56 @@ def _set_up_host(flags: SetupFlags) -> int:
     dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
-    for is_selected, run_command in (
-        (flags.undo, undo_setups),
-        (flags.copy_tls_options, copy_tls_options),
-        (flags.stop_old_client, stop_old_clients),
-    ):
-        if is_selected:
-            with lock_migrations(places) if places.migrations.exists() else nullcontext():
-                return run_command(places, dialogue, flags)
-    retried = find_migration_to_retry(places) if flags.retry else None
-    if flags.migrate or retried:
-        _reject_flags_of_single_certificates(flags)
-        return migrate_host(places, dialogue, flags, retried)
-    target = _select_target(flags, places)
+    with lock_setup(places, is_dry_run=flags.dry_run):
+        if flags.undo:
+            return undo_setups(places, dialogue, flags)
+        if flags.copy_tls_options:
+            return copy_tls_options(places, dialogue, flags)
+        if flags.stop_old_client:
+            return stop_old_clients(places, dialogue, flags)
+        retried = _find_request_to_retry(places) if flags.retry else None
+        if isinstance(retried, InstallRequest):
+            return _install(places, dialogue, flags, retried)
+        if retried or flags.migrate:
+            _reject_flags_of_single_certificates(flags)
+            return migrate_host(places, dialogue, flags, retried)
+        return _install(places, dialogue, flags, None)
+
+
+def _find_request_to_retry(places: AgentInstallation) -> InstallRequest | MigrationRequest:
+    request = Journal(places).find_open_request()
+    if request is None:
+        raise Conflict(
+            "this host has no unfinished setup to retry. To verify or correct an existing service, run "
+            f"`{SERVICE_COMMAND} change NAME`. To add a service, run a new install command"
+        )
+    return request
+
+
+def _install(
+    places: AgentInstallation, dialogue: SettingPrompter, flags: SetupFlags, retried: InstallRequest | None
+) -> int:
+    target = _select_target(flags, retried)
     _reject_flags_of_other_targets(flags, target)
-    session = contact_server(places, dialogue, flags)
-    is_for_trust = bool(session.setup.enrollment.trusted_issuer)
+    if retried:
+        tls = build_agent_tls_flags(attrs.evolve(flags, pinned_key=retried.pinned_key), places)
+        session = InstallSession.resume(places, retried, tls)
+    else:
+        url, enrollment_token = ask_for_server(dialogue, flags)
+        host = HostEnroller(places=places, url=url, tls=build_agent_tls_flags(flags, places))
+        session = InstallSession.start(host, enrollment_token)
+    request = session.request
+    session.request = replace(
+        request, web_server=flags.web_server or request.web_server, replace=flags.replace or request.replace
+    )
+    is_for_trust = bool(request.enrollment.trusted_issuer)
     if is_for_trust != (target.group is TargetGroup.TRUST):
         content = "roots and CRLs" if is_for_trust else "a certificate"
         raise Conflict(
             f"this install command is for {content}, which --target={target.id} does not install: run the command "
             "with its original --target, or create an install command for this target"
         )
-    if target.id == DEFAULT_TARGET_ID:
-        return run_install_command(session, dialogue, partial(plan_web_server_install, session, dialogue))
-    return run_install_command(session, dialogue, partial(plan_target_install, session, target, dialogue))
+    return run_install_command(session, target, dialogue, flags)
 
 
 def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
@@ -141,11 +165,11 @@ def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
             )
 
 
-def _select_target(flags: SetupFlags, places: AgentInstallation) -> Target:
-    """Return the target of `--target`, or of the setup that is retried. Raises Conflict."""
+def _select_target(flags: SetupFlags, retried: InstallRequest | None) -> Target:
+    """Return the target of `--target`, or of the setup that is retried."""
     target_id = flags.target or DEFAULT_TARGET_ID
-    if flags.retry:
-        target_id = UnfinishedSetup.load(places).target
+    if retried:
+        target_id = retried.target
         if flags.target not in {"", target_id}:
             exit_with_usage_error(
                 f"acme-manager-client setup: --retry repeats the setup for --target={target_id}: for another target, "

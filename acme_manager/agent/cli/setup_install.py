@@ -1,147 +1,159 @@
-"""The sequence of the install command, for every target: plan, confirm, enroll, get the files, and apply the plan.
+"""The questions and the result of the install command for one certificate.
 
-All questions and checks come before the enrollment token is consumed, and before anything changes.
+All questions and checks come before the enrollment token is used up, and before anything changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from pathlib import Path
+from contextlib import nullcontext
 
-import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.cli.setup_dialogue import confirm, print_lines
-from acme_manager.agent.cli.setup_session import (
+from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NO_SERVICE_NOTICE,
+    NOTHING_CHANGED,
     RETRY_COMMAND,
-    SetupSession,
-    find_server_certificate,
-    install_certificate_files,
-    require_installed,
+    confirm,
+    print_agent_problems,
+    print_lines,
+    print_plan,
+    print_port_80_conflict,
 )
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
-from acme_manager.agent.setup.agent_service import is_agent_service_enabled, start_agent_service
-from acme_manager.agent.setup.certificate_route import CertificateRoute, build_route_record
-from acme_manager.agent.setup.enroller import UnfinishedSetup
-from acme_manager.agent.setup.inventory import renewals
-from acme_manager.agent.setup.inventory.survey import HostSurvey
-from acme_manager.agent.setup.new_host import EnrolledEntry
+from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.cli.setup_web_server import (
+    OTHER_TARGETS_ADVICE,
+    ask_for_sites,
+    describe_sites,
+    format_site_question,
+)
+from acme_manager.agent.setup.apply.model import HostResult
+from acme_manager.agent.setup.apply.runner import apply_plan, list_recorded_files
+from acme_manager.agent.setup.desired.install import build_state_with_service, plan_target
+from acme_manager.agent.setup.install_session import InstallSession
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.inventory.renewals import advise_stopping
+from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.renewal_check import RenewalOutlook, predict_renewal
-from acme_manager.agent.setup.service_permissions import read_service_permissions
-from acme_manager.agent.setup.targets.model import TargetResult
-from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
+from acme_manager.agent.setup.targets.dialogue import TargetDialogue
+from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest, TargetResult
+from acme_manager.agent.setup.targets.trust import plan_trust_target
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
+from acme_manager.domain.targets.model import Target, TargetGroup
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class InstallPlan:
-    """What the install command does for one target.
-
-    `begin` makes and verifies the target's changes once the certificate's files exist. The agent's service starts
-    inside its block, so that a web server is rolled back if nothing would renew its certificate.
-    """
-
-    entry: EnrolledEntry | None  # None: the target gets no certificate
-    summary: Sequence[str]
-    question: str  # empty: no confirmation is needed
-    config: str  # the agent's configuration for getting the certificate's files
-    setup: UnfinishedSetup  # with the answers that a retry needs
-    begin: Callable[[Interruption], AbstractContextManager[TargetResult]]
-    advice_if_declined: Sequence[str] = ()
-    own_files: Sequence[Path] = ()  # further files of the agent, which an undo reverts
-    certificate_files: Sequence[str] = ()  # that the target reads directly
-    reloaded_web_server: str = ""
-    web_server_files: Sequence[Path] = ()  # that are edited
-    switches_local_service: bool = False  # with a verification, so that another client's certificate is replaced
-    route: CertificateRoute | None = None  # is added after the target's changes
-
-
-def run_install_command(session: SetupSession, prompter: SettingPrompter, make_plan: Callable[[], InstallPlan]) -> int:
+def run_install_command(session: InstallSession, target: Target, prompter: SettingPrompter, flags: SetupFlags) -> int:
     """Run or retry the install command, and return the exit code. Raises AcmeManagerError."""
-    places = session.host.places
-    with session.reporting_errors():
-        plan = make_plan()
-        names = plan.setup.enrollment.names
-        replaced = renewals.find_replaced_certificates(HostSurvey(places), names) if plan.switches_local_service else ()
-        record = _build_plan_record(plan, places, renewals.list_renewal_files(replaced))
-        print_lines(plan.summary)
+    facts = HostFacts(session.host.places, session.host.tls)
+    with nullcontext() if flags.dry_run else session.reporting_errors():
+        if target.id == DEFAULT_TARGET_ID:
+            plan = ask_for_sites(facts, session, prompter, yes=flags.yes)
+        else:
+            plan = _ask_for_service(facts, session, target, prompter, flags)
+        print_plan(plan)
         address_change = session.plan_address_change()
         if address_change:
             print_lines(address_change.describe())
-        if session.flags.dry_run:
-            _print_dry_run(record)
+        if flags.dry_run:
+            _print_dry_run(facts, session, plan)
             return 0
-        if plan.question and not confirm(prompter, plan.question, assume_yes=session.flags.yes):
-            print("Nothing was changed. You can run the same command again.", *plan.advice_if_declined, sep="\n")
+        question = _format_question(session, plan)
+        if question and not confirm(prompter, question, assume_yes=flags.yes):
+            print(f"{NOTHING_CHANGED} You can run the same command again.")
+            if target.id == DEFAULT_TARGET_ID:
+                print(f"{OTHER_TARGETS_ADVICE}.")
             return 1
     if address_change:
         address_change.apply(session.host)
-    with defer_interruption() as interruption, record_changes_for_undo(places.undo_records, record):
-        session.enroll()
-        plan.setup.save(places)
-        try:
-            certificate = None
-            if plan.entry:
-                outcome = install_certificate_files(session.host, [plan.entry], plan.config)
-                require_installed(session.host, outcome, plan.entry, plan.certificate_files)
-                certificate = find_server_certificate(outcome, plan.entry.identity)
-            with plan.begin(interruption) as result:
-                start_agent_service(places)
-            route = plan.route.add(interruption) if plan.route else None
-        except (AcmeManagerError, OSError) as error:
-            raise Conflict(f"{error}\nTo try again, run `{RETRY_COMMAND}`.") from None
-    outlook = predict_renewal(session.host, plan.setup.enrollment, certificate, route)
-    _print_result(plan, places, result, outlook)
-    if outlook.needs_manual_route or not result.is_complete:
+    try:
+        result = apply_plan(facts, plan, print_lines, session)
+        if result.failure:
+            raise Conflict(result.failure)
+    except (AcmeManagerError, OSError) as error:
+        if not session.is_enrolled:
+            raise
+        raise Conflict(f"{error}\nTo try again, run `{RETRY_COMMAND}`.") from None
+    return _print_result(session, plan, result)
+
+
+def _ask_for_service(
+    facts: HostFacts, session: InstallSession, target: Target, prompter: SettingPrompter, flags: SetupFlags
+) -> HostPlan:
+    request = session.request
+    enrollment = request.enrollment
+    dialogue = TargetDialogue(
+        target=target, prompter=prompter, flag_values=flags.answers, earlier_values=request.answers
+    )
+    service: TargetPlan
+    if target.group is TargetGroup.TRUST:
+        issuer = enrollment.trusted_issuer
+        service = plan_trust_target(
+            session.host, dialogue, issuer, request.service_key, replaces_issuer=request.replace
+        )
+    else:
+        target_request = TargetRequest(
+            target=target,
+            dialogue=dialogue,
+            host=session.host,
+            enrollment=enrollment,
+            entry=facts.choose_entry(enrollment),
+            existing_key=request.service_key,
+            replaces_certificate=request.replace,
+        )
+        service = plan_target(target_request)
+    session.request = replace(request, target=target.id, answers=dialogue.retry_values)
+    return plan_host(facts, build_state_with_service(facts, enrollment, service))
+
+
+def _format_question(session: InstallSession, plan: HostPlan) -> str:
+    enrollment = session.request.enrollment
+    if plan.bindings.switches:
+        return format_site_question(plan, plan.bindings.switches[0])
+    if enrollment.trusted_issuer:
+        return f"Install the roots and CRLs of {enrollment.trusted_issuer} as described?"
+    return f"Install the certificate for {enrollment.names[0]} as described?"
+
+
+def _print_dry_run(facts: HostFacts, session: InstallSession, plan: HostPlan) -> None:
+    certificate_files = [path for switch in plan.bindings.switches for path in switch.certificate.paths]
+    heading = f"\nThe setup for {session.request.enrollment.title} would create or update these files:"
+    print(heading, *list_recorded_files(facts.places, plan.desired), *certificate_files, sep="\n  ")
+    print("Nothing was changed, and no enrollment token was used.")
+
+
+def _print_result(session: InstallSession, plan: HostPlan, result: HostResult) -> int:
+    """Test the renewal, print the result, and return the exit code."""
+    places = session.host.places
+    enrollment = session.request.enrollment
+    target_result = _describe_target(session, result)
+    headline = f"The settings for {enrollment.title} are saved."
+    outlook = RenewalOutlook()
+    for binding in result.bindings:
+        outlook = predict_renewal(session.host, enrollment, binding.certificate, result.route)
+        headline = f"The certificate for {enrollment.title} is installed{outlook.clause}."
+    if not places.has_systemd_service:
+        print(f"\n{NO_SERVICE_NOTICE}")
+    print_agent_problems(result.agent_problems)
+    print_port_80_conflict(result)
+    print_lines([*target_result.notes, f"\n{headline}", *target_result.lines])
+    if result.service and not result.service.is_complete:
+        print(f"To finish the setup, run `{RETRY_COMMAND}`. To change an answer, add its flag.")
+    print_lines(outlook.lines)
+    if outlook.needs_manual_route:
+        print(f"To test the renewal again, run `{RETRY_COMMAND}`.")
+    if outlook.needs_manual_route or not target_result.is_complete:
         return EXIT_NOT_SERVED
     if not outlook.has_failed:
-        print_lines(renewals.advise_stopping(replaced))
-    places.unfinished_setup.unlink()
+        print_lines(advise_stopping(plan.desired.superseded))
+    session.finish()
     return 0
 
 
-def build_undo_record(places: AgentInstallation, name: str, own_files: Sequence[Path] = ()) -> HostSetupMetadata:
-    """Return the record of a setup that changes only the agent's files, which include `own_files`."""
-    return HostSetupMetadata(
-        name=name,
-        web_server="",
-        own=[str(path.absolute()) for path in (places.config, places.token, places.defaults, *own_files)],
-        edited=(),
-        uses=(),
-        was_enabled=is_agent_service_enabled(places),
-        permissions=read_service_permissions(places.load_config(pull_only=True)),
-    )
-
-
-def _build_plan_record(plan: InstallPlan, places: AgentInstallation, renewal_files: Sequence[str]) -> HostSetupMetadata:
-    route = build_route_record(places, plan.setup.enrollment, plan.entry.identity, plan.route) if plan.entry else None
-    return replace(
-        build_undo_record(places, plan.setup.enrollment.title, plan.own_files),
-        web_server=plan.reloaded_web_server,
-        edited=[str(path) for path in plan.web_server_files],
-        uses=plan.certificate_files,
-        renewal_files=renewal_files,
-        route=route,
-    )
-
-
-def _print_result(plan: InstallPlan, places: AgentInstallation, result: TargetResult, outlook: RenewalOutlook) -> None:
-    name = plan.setup.enrollment.title
-    headline = f"The settings for {name} are saved."
-    if plan.entry:
-        headline = f"The certificate for {name} is installed{outlook.clause}."
-    if not places.has_systemd_service:
-        print(f"\n{NO_SERVICE_NOTICE}")
-    print(*result.notes, f"\n{headline}", *result.lines, *outlook.lines, sep="\n")
-    if outlook.needs_manual_route:
-        print(f"To test the renewal again, run `{RETRY_COMMAND}`.")
-
-
-def _print_dry_run(record: HostSetupMetadata) -> None:
-    heading = f"\nThe setup for {record.name} would create or update these files:"
-    print(heading, *record.own, *record.uses, sep="\n  ")
-    print("Nothing was changed, and no enrollment token was used.")
+def _describe_target(session: InstallSession, result: HostResult) -> TargetResult:
+    if result.service:
+        return result.service
+    (binding,) = result.bindings
+    (switch,) = binding.plan.switches
+    return describe_sites(session.host.places, switch, binding.confirmed or {})

@@ -1,15 +1,12 @@
-"""Writes the agent's files for `acme-manager-client setup`, and records the changes for `setup --undo`."""
+"""Locates, reads and writes the agent's files for `acme-manager-client setup`."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
-import shutil
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from difflib import SequenceMatcher
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -21,9 +18,6 @@ import yaml
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
-from acme_manager.agent.setup.service_permissions import ServicePermissions
-from acme_manager.agent.setup.web_servers.apache_modules import list_enabled_apache_modules
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, is_any_file_mentioned, read_text_losslessly
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import KeyPath, load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -82,11 +76,7 @@ class AgentInstallation:
     token = ChildPathDescriptor("etc/acme-manager/token")
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
     destination_logins = ChildPathDescriptor("etc/acme-manager/destinations")  # passwords and host keys; root only
-    undo_records = ChildPathDescriptor(
-        f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}"
-    )  # for `--undo`; root only, as they contain tokens
-    unfinished_setup = ChildPathDescriptor("etc/acme-manager/set-ups/unfinished.json")  # for `--retry`
-    migrations = ChildPathDescriptor("etc/acme-manager/set-ups/migrations")  # root only, as they contain secrets
+    journal = ChildPathDescriptor(f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}")
 
     @property
     def has_systemd_service(self) -> bool:
@@ -368,251 +358,3 @@ def _add_missing_entry_settings(
             for file_format in set(value) - set(existing_entry[name] or ()):
                 config_text = append_yaml_list_item(config_text, (*entry_path, name), file_format)
     return config_text
-
-
-# Undo records: copies of the files that `setup` changed, from before and after the setup. In the agent's files, only
-# the lines that differ between the two copies are reverted. The package `sites` reverts the files of web servers.
-
-_METADATA_FILE = "set-up.json"
-_BEFORE_DIR = "before"
-_AFTER_DIR = "after"
-
-
-class InstalledRoute(msgspec.Struct, frozen=True, kw_only=True):
-    """The names for which an entry's certificate needs the challenge route."""
-
-    identity: str
-    names: tuple[str, ...]
-    web_server: str = ""  # empty: the command has added no route, but the certificate may use another one
-
-
-class HostSetupMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """The stored description of one run of `setup`.
-
-    `name` is the certificate's name. `edited` lists the web server's changed files, `uses` the certificate files that
-    the web server reads since the setup, and `modules` the Apache modules that the setup enabled.
-    """
-
-    name: str
-    web_server: str
-    own: Sequence[str]  # the agent's files
-    edited: Sequence[str]
-    uses: Sequence[str]
-    was_enabled: bool  # whether the agent's service was enabled before the setup
-    modules: Sequence[str] = ()
-    permissions: ServicePermissions = {}  # before the setup
-    description: str = ""  # of a change that is no install command, without secrets
-    removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
-    changed_service: str = ""  # the key that a local service had before `service change`
-    renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
-    migration: str = ""  # the ID of a host migration, whose consecutive records are undone together
-    route: InstalledRoute | None = None  # a migration stores its routes itself
-
-
-class UndoableHostSetup(msgspec.Struct, frozen=True, kw_only=True):
-    """A recorded setup that can be undone, and the directory with its file copies."""
-
-    folder: Path
-    metadata: HostSetupMetadata
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether the record has the copies from after the setup, which a killed command lacks."""
-        return (self.folder / _AFTER_DIR).exists()
-
-    def read_saved_copies(self, path: Path) -> tuple[str | None, str | None]:
-        """Return a file's text before and after this setup. None stands for a missing file."""
-        return self._read_saved_copy(_BEFORE_DIR, path), self._read_saved_copy(_AFTER_DIR, path)
-
-    def list_saved_web_server_files(self) -> Iterator[Mapping[Path, Path]]:
-        """Yield the copies from before this setup, and those from afterwards, by the web server's file."""
-        for stage in (_BEFORE_DIR, _AFTER_DIR):
-            copies = {path: self._get_saved_copy_path(stage, path) for path in map(Path, self.metadata.edited)}
-            yield {path: copy for path, copy in copies.items() if copy.exists()}
-
-    def list_saved_installations(self, places: AgentInstallation) -> Sequence[AgentInstallation]:
-        """Return the copies of the agent's files from before and after this setup."""
-        root = places.path.absolute()
-        return [AgentInstallation(self._get_saved_copy_path(stage, root)) for stage in (_BEFORE_DIR, _AFTER_DIR)]
-
-    def delete_undo_record(self) -> None:
-        """Delete the file copies and the metadata of this setup."""
-        shutil.rmtree(self.folder)
-        with suppress(OSError):  # other records remain
-            self.folder.parent.rmdir()
-
-    def _read_saved_copy(self, stage: str, path: Path) -> str | None:
-        copy = self._get_saved_copy_path(stage, path)
-        return read_text_losslessly(copy) if copy.exists() else None
-
-    def _get_saved_copy_path(self, stage: str, path: Path) -> Path:
-        return self.folder / stage / path.relative_to("/")
-
-
-@contextmanager
-def record_changes_for_undo(undo_dir: Path, metadata: HostSetupMetadata) -> Iterator[None]:
-    """Save copies of the files before and after the block, for `setup --undo`. Only root can read the copies.
-
-    The first record of a migration or a route stays even if no file changes, because its undo removes the routes.
-    """
-    earlier = [setup.metadata for setup in list_undoable_setups(undo_dir)]
-    starts_migration = metadata.migration and all(other.migration != metadata.migration for other in earlier)
-    adds_route = metadata.route and all(other.route != metadata.route for other in earlier)
-    folder = _choose_record_folder(undo_dir)
-    paths = (*metadata.own, *metadata.edited)
-    before = _copy_existing_files(paths, folder / _BEFORE_DIR)
-    try:
-        with _saving_metadata(folder, metadata):
-            yield
-    finally:
-        if _copy_existing_files(paths, folder / _AFTER_DIR) == before and not (starts_migration or adds_route):
-            shutil.rmtree(folder)
-
-
-@contextmanager
-def record_edits_for_undo(
-    undo_dir: Path, metadata: HostSetupMetadata, edits: Sequence[ConfigFileEdit]
-) -> Iterator[None]:
-    """Record the planned edits of one certificate, which the block makes together with those of other certificates."""
-    folder = _choose_record_folder(undo_dir)
-    (folder / _AFTER_DIR).mkdir(parents=True)
-    for edit in edits:
-        for stage, text in ((_BEFORE_DIR, edit.before), (_AFTER_DIR, edit.after)):
-            copy = folder / stage / edit.path.relative_to("/")
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            write_config_file_atomically(copy, text.encode("utf-8", "surrogateescape"))
-    try:
-        with _saving_metadata(
-            folder, msgspec.structs.replace(metadata, own=(), edited=[str(edit.path) for edit in edits])
-        ):
-            yield
-    finally:
-        if not is_any_file_mentioned(metadata.uses, edits):
-            shutil.rmtree(folder)
-
-
-def save_undo_record(undo_dir: Path, metadata: HostSetupMetadata) -> None:
-    """Record a change whose undo needs no copies of files."""
-    folder = _choose_record_folder(undo_dir)
-    folder.mkdir()
-    write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
-
-
-def close_interrupted_records(undo_dir: Path) -> None:
-    """Complete the records of a killed migration with the files as they are now. No migration may be running."""
-    for setup in list_undoable_setups(undo_dir):
-        if setup.metadata.migration and not setup.is_complete:
-            _copy_existing_files(setup.metadata.own, setup.folder / _AFTER_DIR)
-
-
-def _choose_record_folder(undo_dir: Path) -> Path:
-    undo_dir.mkdir(parents=True, exist_ok=True)
-    undo_dir.chmod(0o700)
-    number = max((int(child.name) for child in undo_dir.iterdir() if child.name.isdecimal()), default=0) + 1
-    return undo_dir / str(number)
-
-
-@contextmanager
-def _saving_metadata(folder: Path, metadata: HostSetupMetadata) -> Iterator[None]:
-    """Save a record's metadata before the block, and add the Apache modules that the block has enabled."""
-    previous_modules = list_enabled_apache_modules()
-    write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
-    try:
-        yield
-    finally:
-        modules = sorted(list_enabled_apache_modules() - previous_modules)
-        if modules:
-            metadata = msgspec.structs.replace(metadata, modules=modules)
-            write_config_file_atomically(folder / _METADATA_FILE, msgspec.json.encode(metadata))
-
-
-def list_undoable_setups(undo_dir: Path) -> Sequence[UndoableHostSetup]:
-    """Return the setups that can be undone, most recent first."""
-    folders = (
-        folder for folder in undo_dir.glob("*") if folder.name.isdecimal() and (folder / _METADATA_FILE).exists()
-    )
-    return [
-        UndoableHostSetup(
-            folder=folder, metadata=msgspec.json.decode((folder / _METADATA_FILE).read_bytes(), type=HostSetupMetadata)
-        )
-        for folder in sorted(folders, key=lambda folder: -int(folder.name))
-    ]
-
-
-def compute_reverted_agent_files(setups: Sequence[UndoableHostSetup]) -> dict[Path, str | None] | None:
-    """Return the content of the agent's files without these setups, most recent first. None deletes a file.
-
-    Returns None if later changes to the files prevent the undo.
-    """
-    contents = dict[Path, str | None]()
-    own_files = dict.fromkeys(file for setup in setups for file in setup.metadata.own)
-    for path in map(Path, own_files):
-        copies = [setup.read_saved_copies(path) for setup in setups if str(path) in setup.metadata.own]
-        if not path.exists():
-            was_deleted_by_setup = copies[0][1] is None
-            if was_deleted_by_setup and copies[-1][0] is not None:
-                contents[path] = copies[-1][0]
-            continue
-        text = read_text_losslessly(path)
-        if _differs_only_by_setup_lines(text, copies):
-            contents[path] = copies[-1][0]
-            continue
-        reverted_text: str | None = text
-        for before, after in copies:
-            if reverted_text == after:
-                reverted_text = before
-            elif reverted_text is not None:
-                if before is None or after is None:
-                    return None
-                reverted_text = revert_text_change(before, after, reverted_text)
-                if reverted_text is None:
-                    return None
-        contents[path] = reverted_text
-    return contents
-
-
-def _differs_only_by_setup_lines(text: str, copies: Sequence[tuple[str | None, str | None]]) -> bool:
-    """Return True if a text is the oldest copy plus lines that setups added, as after `delete --remove-entry`."""
-    added_lines = Counter[str]()
-    for before, after in copies:
-        added_lines += Counter((after or "").splitlines()) - Counter((before or "").splitlines())
-    original_lines = (copies[-1][0] or "").splitlines()
-    remaining_lines = iter(text.splitlines())
-    has_original_in_order = all(line in remaining_lines for line in original_lines)
-    return has_original_in_order and Counter(text.splitlines()) <= Counter(original_lines) + added_lines
-
-
-def revert_text_change(before: str, after: str, current: str) -> str | None:
-    """Return `current` without the change from `before` to `after`.
-
-    Returns None if the changed lines, or the lines next to them, were edited afterwards.
-    """
-    before_lines = before.splitlines(keepends=True)
-    after_lines = after.splitlines(keepends=True)
-    current_lines = current.splitlines(keepends=True)
-    current_index = dict[int, int]()  # by index in `after_lines`, for the lines that still exist
-    unchanged_blocks = SequenceMatcher(None, after_lines, current_lines, autojunk=False).get_matching_blocks()
-    for after_start, current_start, size in unchanged_blocks:
-        for offset in range(size):
-            current_index[after_start + offset] = current_start + offset
-    opcodes = SequenceMatcher(None, after_lines, before_lines, autojunk=False).get_opcodes()
-    for kind, after_start, after_end, before_start, before_end in reversed(opcodes):
-        if kind != "equal":
-            context = range(max(after_start - 1, 0), min(after_end + 1, len(after_lines)))
-            indexes = [current_index.get(index, -1) for index in context]
-            if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))) or indexes[0] < 0:
-                return None
-            start = indexes[0] + after_start - context[0]
-            current_lines[start : start + after_end - after_start] = before_lines[before_start:before_end]
-    return "".join(current_lines)
-
-
-def _copy_existing_files(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
-    """Copy the files that exist into a directory, and return their contents."""
-    contents = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
-    folder.mkdir(parents=True)
-    for path in contents:
-        copy = folder / path.relative_to("/")
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(path, copy)  # with its mode
-    return contents

@@ -1,4 +1,4 @@
-"""Controls the agent's systemd service during a setup."""
+"""Reads and controls the agent's systemd service during a setup."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.common.cli.goflags import parse_flags_or_exit
+from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
@@ -15,6 +18,15 @@ from acme_manager.common.installation.host_commands import HostCommandFailed, ru
 _DROP_IN_FILE = f"etc/systemd/system/{AGENT_SERVICE}.service.d/exports.conf"
 _READ_ONLY_SETTINGS = ("ProtectSystem", "ProtectHome", "ReadOnlyPaths")
 _HIDDEN_FOLDERS = {"ProtectHome": ("/home", "/root", "/run/user"), "PrivateTmp": ("/tmp", "/var/tmp")}  # noqa: S108
+
+
+def read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> AgentFlags:
+    """Return the flags of the agent's service, and add the service's variables to `environ`."""
+    files = {"client.config-path": places.config, "client.token-file": places.token}
+    words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
+        [f"--client.config-path={places.config}"], environ
+    )
+    return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
 
 
 def is_agent_service_enabled(places: AgentInstallation) -> bool:

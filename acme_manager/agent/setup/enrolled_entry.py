@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 import attrs
+import trio
 
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.agent_service import read_agent_flags
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
@@ -36,6 +40,16 @@ class EnrolledEntry:
         keys = self.certificate_keys_by_file
         served_certificates = {keys.get(file, file) for file in served}
         return sorted({file for file in previous if keys.get(file, file) not in served_certificates})
+
+
+def choose_entry(places: AgentInstallation, enrollment: HostEnrollment) -> EnrolledEntry:
+    """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
+    gets_new_token = enrollment.readable_certificates is None
+    if gets_new_token:
+        pull_only = places.has_pull_only_flag() or places.has_request_entries()
+    else:
+        pull_only = read_agent_flags(places, dict(os.environ)).pull_only
+    return trio.run(choose_enrolled_entry, places.load_config(pull_only=pull_only), enrollment)
 
 
 async def choose_enrolled_entry(config: AgentConfig, enrollment: HostEnrollment) -> EnrolledEntry:

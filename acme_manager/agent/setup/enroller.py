@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from http import HTTPStatus
 from typing import TypeVar
 
 import attrs
-import msgspec
 import trio
-from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
@@ -27,65 +25,22 @@ from acme_manager.agent.server.credentials import (
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.agent_service import read_agent_flags
 from acme_manager.agent.setup.new_host import (
-    EnrolledEntry,
     HostEnrollment,
-    choose_enrolled_entry,
     fetch_readable_certificates,
     refresh_enrollment,
     submit_enrollment_token,
 )
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.common.cli.goflags import parse_flags_or_exit
-from acme_manager.common.cli.installed import InstalledPackageDefaults
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type
-from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 
 _Response = TypeVar("_Response")
-
-
-class UnfinishedSetup(msgspec.Struct, frozen=True, kw_only=True):
-    """What `setup --retry` needs in place of the used enrollment token. Contains no secret."""
-
-    url: str
-    pinned_key: str
-    web_server: str
-    replace: bool
-    enrollment: HostEnrollment
-    target: str = DEFAULT_TARGET_ID
-    answers: dict[str, str] = {}  # to the target's questions, by flag
-    service_key: str = ""  # of the service or destination that the setup has saved, which a retry changes
-
-    @classmethod
-    def load(cls, places: AgentInstallation) -> UnfinishedSetup:
-        """Return the most recent setup, if it is unfinished. Raises Conflict."""
-        try:
-            return msgspec.json.decode(places.unfinished_setup.read_bytes(), type=cls)
-        except (FileNotFoundError, msgspec.DecodeError):
-            raise Conflict(
-                "this host has no unfinished setup to retry. To verify or correct an existing service, run "
-                f"`{SERVICE_COMMAND} change NAME`. To add a service, run a new install command"
-            ) from None
-
-    @classmethod
-    def find_for_service(cls, places: AgentInstallation, key: str) -> UnfinishedSetup | None:
-        """Return the most recent setup if it is unfinished, and has saved this service or destination."""
-        with suppress(Conflict):
-            setup = cls.load(places)
-            return setup if setup.service_key == key else None
-        return None
-
-    def save(self, places: AgentInstallation) -> None:
-        """Store the setup. Raises OSError."""
-        public = replace(self, enrollment=replace(self.enrollment, token="", readable_certificates=None))
-        write_config_file_atomically(places.unfinished_setup, msgspec.json.encode(public))
 
 
 @attrs.define(eq=False)
@@ -110,7 +65,7 @@ class HostEnroller:
     def for_enrolled_host(cls, places: AgentInstallation) -> HostEnroller:
         """Return the enroller for the server that this host's agent uses."""
         environ = dict(os.environ)
-        flags = _read_agent_flags(places, environ)
+        flags = read_agent_flags(places, environ)
         urls = environ.get("ACME_MANAGER_URL", DEFAULT_URL) if flags.manager_url == DEFAULT_URL else flags.manager_url
         return cls(places=places, url=urls.partition(",")[0].rstrip("/").removesuffix(API_PATH), tls=flags)
 
@@ -218,15 +173,6 @@ class HostEnroller:
         if address and address.url + API_PATH in self.list_server_urls():
             save_node_urls(self.places.get_certificate_dir(), address.url + API_PATH, self.nodes.announced_urls)
 
-    def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
-        """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
-        gets_new_token = enrollment.readable_certificates is None
-        if gets_new_token:
-            pull_only = self.places.has_pull_only_flag() or self.places.has_request_entries()
-        else:
-            pull_only = _read_agent_flags(self.places, dict(os.environ)).pull_only
-        return trio.run(choose_enrolled_entry, self.places.load_config(pull_only=pull_only), enrollment)
-
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = self.create_agent_runner()
@@ -235,15 +181,6 @@ class HostEnroller:
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""
         environ = dict(os.environ)
-        flags = _read_agent_flags(self.places, environ)
+        flags = read_agent_flags(self.places, environ)
         runner = AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))
         return attrs.evolve(runner, server_selector=self.nodes.selector)
-
-
-def _read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> AgentFlags:
-    """Return the flags of the agent's service, and add the service's variables to `environ`."""
-    files = {"client.config-path": places.config, "client.token-file": places.token}
-    words = InstalledPackageDefaults(files, places.defaults).add_default_flags(
-        [f"--client.config-path={places.config}"], environ
-    )
-    return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)

@@ -10,20 +10,11 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import (
-    AgentInstallation,
-    HostSetupMetadata,
-    list_undoable_setups,
-    save_undo_record,
-)
-from acme_manager.agent.setup.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import (
-    find_replaced_certificates,
     is_stopped_certbot_renewal,
-    list_renewal_files,
-    resume_renewals,
 )
 from acme_manager.agent.setup.inventory.served import find_serving_ports, read_installed_leaves
 from acme_manager.agent.setup.inventory.survey import HostSurvey
@@ -108,67 +99,20 @@ class StopPlan:
             yield from stop.describe()
         yield from (f"Warning: {warning}." for warning in self.warnings)
 
-    def apply(self, places: AgentInstallation) -> Sequence[str]:
-        """Make the automatic stops as a change that `setup --undo` reverts, and return the results. Raises OSError."""
-        certificates = [stop.certificate for stop in self.automatic_stops]
-        names = format_truncated_name_list([certificate.name for certificate in certificates])
-        record = HostSetupMetadata(
-            name=names,
-            web_server="",
-            own=(),
-            edited=(),
-            uses=(),
-            was_enabled=is_agent_service_enabled(places),
-            description=f"the stop of certbot's renewals of {names}",
-            renewal_files=list_renewal_files(certificates),
-        )
-        save_undo_record(places.undo_records, record)
-        return [stop.apply() for stop in self.automatic_stops]
 
-
-def plan_stop_of_replaced_certificates(places: AgentInstallation) -> StopPlan:
-    """Plan to stop the renewals of each certificate for whose names the agent has a certificate. Blocks."""
-    survey = HostSurvey(places)
-    return _plan_stops(places, survey, find_replaced_certificates(survey, _list_installed_names(places)))
-
-
-def stop_renewals(places: AgentInstallation, certificates: Sequence[ClientCertificate]) -> Sequence[str]:
-    """Stop these renewals as a part of a migration, which has its own undo record. Return the lines to print."""
-    if not certificates:
-        return []
-    survey = HostSurvey(places)
-    files = {certificate.file for certificate in certificates}
-    renewed = [current for current in survey.client_certificates if current.file in files and current.is_renewed]
-    plan = _plan_stops(places, survey, renewed)
-    return [*plan.describe(), *(stop.apply() for stop in plan.automatic_stops)]
-
-
-def resume_needed_renewals(places: AgentInstallation) -> Sequence[str]:
-    """Resume each renewal that a setup has stopped, if a service reads its files again. Return the lines to print."""
-    recorded = {file for setup in list_undoable_setups(places.undo_records) for file in setup.metadata.renewal_files}
-    stopped = {file for file in recorded if is_stopped_certbot_renewal(Path(file))}
-    if not stopped:
-        return []
-    survey = HostSurvey(places)
-    lines = list[str]()
-    for certificate in survey.client_certificates:
-        if certificate.renewal_file in stopped and survey.find_readers(certificate).may_be_in_use:
-            failures = resume_renewals([certificate.renewal_file])
-            lines += failures or [f"certbot renews its certificate {certificate.name} again."]
-    return lines
-
-
-def _list_installed_names(places: AgentInstallation) -> set[str]:
+def list_valid_names(places: AgentInstallation) -> set[str]:
+    """Return the names of the installed server certificates that have not expired."""
     now = SystemClock().now()
     leaves = read_installed_leaves(places).values()
     return {name for leaf in leaves if leaf.ends > now and not leaf.client_only for name in leaf.names}
 
 
-def _plan_stops(places: AgentInstallation, survey: HostSurvey, certificates: Sequence[ClientCertificate]) -> StopPlan:
+def examine_stops(places: AgentInstallation, survey: HostSurvey, certificates: Sequence[ClientCertificate]) -> StopPlan:
+    """Return what still serves or reads each certificate. Blocks."""
     if not certificates:
         return StopPlan(())
     ports = find_serving_ports(places, certificates)
-    installed_names = _list_installed_names(places)
+    installed_names = list_valid_names(places)
     stops = []
     for certificate in certificates:
         search = survey.find_readers(certificate)

@@ -10,9 +10,11 @@ import attrs
 import trio
 
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
-from acme_manager.agent.setup.certificate_route import CertificateRoute
+from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
+from acme_manager.agent.setup.challenges.routes import format_manual_route
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import HostEnrollment
+from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.common.util.concurrency import map_concurrently
@@ -20,6 +22,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import parse_go_time
 
 _TIMEOUT_SECONDS = 120.0  # for all certificates together
+_EXISTING_ROUTE_TIMEOUT_SECONDS = 5.0  # no reload is under way
 _MAX_CONCURRENT_TESTS = 4
 _HTTP01_CHECK = "http-01"
 _OTHER_MACHINE_ADVICE = (
@@ -44,7 +47,7 @@ class RenewalOutlook:
 
 
 def predict_renewal(
-    host: HostEnroller, enrollment: HostEnrollment, certificate: Certificate | None, route: CertificateRoute | None
+    host: HostEnroller, enrollment: HostEnrollment, certificate: Certificate | None, route: RouteAddition | None
 ) -> RenewalOutlook:
     """Test the renewal of one installed certificate. `route` is the result of adding the certificate's route."""
     if certificate is None:
@@ -53,19 +56,29 @@ def predict_renewal(
         return RenewalOutlook(
             clause=f" and must be renewed manually before {parse_go_time(certificate.expires):%Y-%m-%d}"
         )
-    lines = [f"\nThe challenge route was not added: {route.failure}"] if route and route.failure else []
     (failures,) = fetch_renewal_failures(host, [enrollment.entry])
     if not failures:
-        return RenewalOutlook(
-            clause=" and renews automatically" if host.places.has_systemd_service else "", lines=lines
-        )
+        return RenewalOutlook(clause=" and renews automatically" if host.places.has_systemd_service else "")
     manual_route = ""
     if route and any(failure.check == _HTTP01_CHECK for failure in failures):
-        manual_route = route.describe_manual_route()
-    lines += describe_renewal_failures(enrollment.title, failures, has_route=bool(route), manual_route=manual_route)
+        manual_route = _describe_manual_route(route, host.url)
+    lines = list(
+        describe_renewal_failures(enrollment.title, failures, has_route=bool(route), manual_route=manual_route)
+    )
     return RenewalOutlook(
         clause=", but its renewal test has failed", lines=lines, has_failed=True, needs_manual_route=bool(manual_route)
     )
+
+
+def _describe_manual_route(route: RouteAddition, server_url: str) -> str:
+    """Return the lines for the user to add; empty if this host passes the challenges of all names to the server."""
+    if not route.missing_names:
+        return ""
+    unrouted = find_unrouted_names(route.missing_names, route.change, _EXISTING_ROUTE_TIMEOUT_SECONDS)
+    if not unrouted:
+        return ""
+    has_relay = not (route.obstacle or route.failure)
+    return format_manual_route(route.server, unrouted, "" if has_relay else server_url)
 
 
 def fetch_renewal_failures(

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import ServerAddress, list_undoable_setups
+from acme_manager.agent.setup.agent_files import ServerAddress
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.portable.server_url import API_PATH
 
 _NO_PIN = "none (the system's CAs verify the server)"
@@ -29,11 +30,11 @@ class ServerAddressChange:
             yield f"  Pinned key: {self.old.pinned_key or _NO_PIN} -> {self.new.pinned_key or _NO_PIN}"
 
     def apply(self, host: HostEnroller) -> None:
-        """Write the new address, also to the undo records, so that no undo disconnects the agent. Raises OSError."""
+        """Write the new address, also in the journal, so that no undo disconnects the agent. Raises OSError."""
         places = host.places
         installations = [places]
-        for setup in list_undoable_setups(places.undo_records):
-            installations += setup.list_saved_installations(places)
+        for record in Journal(places).list_changes():
+            installations += record.list_saved_installations(places)
         for installation in installations:
             if installation.read_server_address() == self.old:
                 installation.write_server_address(self.new)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService, list_local_services
@@ -71,3 +72,16 @@ def describe_unused_certificates(before: AgentConfig, after: AgentConfig) -> Ite
                 f"The certificate {service.identity} stays installed. Unless a program reads its files in "
                 f"{after.common.certificate_dir}, run `{SERVICE_COMMAND} remove {shlex.quote(service.name)}`."
             )
+
+
+def describe_abandoned_files(location: Path) -> str:
+    """Return the notice for the files of a removed service."""
+    return f"The files in {location} remain, but are no longer renewed. Make sure that no service uses them."
+
+
+def describe_abandoned_destination(name: str) -> str:
+    """Return the notice for a removed destination."""
+    return (
+        f"The destination {name} keeps its certificate, but gets no renewals. The server lists the destination "
+        f"until you run `acme-manager host remove {name}`, or click 'Remove from list' on the Hosts page."
+    )

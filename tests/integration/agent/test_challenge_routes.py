@@ -11,13 +11,10 @@ import trio
 
 from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
-from acme_manager.agent.setup.agent_files import (
-    HostSetupMetadata,
-    list_undoable_setups,
-    record_changes_for_undo,
-)
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges import apache, route_check, routes
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites.facts import read_originals, read_site_facts
 from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
@@ -30,6 +27,7 @@ from tests.support.loopback_address import ADDRESS, reserve_address
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.self_signed import write_certificate
+from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 
 ALIAS = "alias.example.test"  # shares the sites of NAME
 STANDALONE = "standalone.example.test"  # has a site that passes challenges to a client's own listener
@@ -372,17 +370,16 @@ async def test_route_survives_a_setup_and_its_undo(kind, name, is_route_first, t
     names = [NAME, ALIAS] if name == NAME else [name]
     write_certificate(file, "ECDSA", names)
     web_server = get_web_server_name(host.driver)
-    metadata = HostSetupMetadata(
-        name=name, web_server=web_server, own=[], edited=[str(host.server.config)], uses=[str(file)], was_enabled=False
-    )
+    places = AgentInstallation(tmp_path)
     host.change_routes(add=[name, ALIAS] if is_route_first else [])
-    with record_changes_for_undo(tmp_path / "undo", metadata):
-        assert host.server.apply(host.server.describe(file, "ECDSA", names)).edits
+    edits = host.driver.plan_change(host.server.describe(file, "ECDSA", names)).edits
+    assert edits
+    apply_recorded_edits(places, web_server, edits, [str(file)])
     if is_route_first:
         async with host.running():
             assert await get("https", name, CHALLENGE) == (200, "relayed")
     host.change_routes(add=ROUTED)
-    commands = [read_originals(setup) for setup in list_undoable_setups(tmp_path / "undo")]
+    commands = [read_originals(record) for record in Journal(places).list_changes() if record.metadata.web_server]
     text = host.server.config.read_text()
     for later_edit in ("", "# edited\n"):
         host.server.config.write_text(later_edit + text)

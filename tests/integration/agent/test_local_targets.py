@@ -160,7 +160,7 @@ CASES = {
 def set_up_unconfigured_service(host: Host, target: str) -> None:
     case = CASES[target]
     case.configure(host, host.install(target, case.flags, exit_code=3))
-    assert PASSWORD not in host.machine.run("cat /etc/acme-manager/set-ups/unfinished.json")
+    assert PASSWORD not in host.machine.run("cat /etc/acme-manager/set-ups/*/request.json")
     host.machine.expect("acme-manager-client setup --retry --yes", ": served", "renews automatically")
 
 

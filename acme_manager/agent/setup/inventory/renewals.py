@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import certbot
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.inventory.survey import HostSurvey
@@ -25,12 +24,6 @@ def find_replaced_certificates(survey: HostSurvey, names: Collection[str]) -> Se
         for certificate in survey.client_certificates
         if certificate.is_renewed and any(is_name_covered(names, name) for name in certificate.names)
     ]
-
-
-def list_port_80_certificates(places: AgentInstallation) -> Sequence[ClientCertificate]:
-    """Return the certificates whose renewal fails while another program listens on port 80."""
-    certificates = HostSurvey(places).client_certificates
-    return [certificate for certificate in certificates if certificate.is_renewed and certificate.needs_port_80]
 
 
 def list_renewal_files(certificates: Iterable[ClientCertificate]) -> Sequence[str]:
@@ -64,13 +57,6 @@ def advise_stopping(certificates: Iterable[ClientCertificate]) -> Iterator[str]:
             f"The old certificates are still renewed by {' and '.join(clients)}, with their hooks. Once nothing needs "
             f"the old files, stop those renewals with `{STOP_OLD_CLIENT_COMMAND}`."
         )
-
-
-def describe_planned_resumption(renewal_files: Sequence[str]) -> Iterator[str]:
-    """Yield the part of an undo's confirmation that says who will renew the old certificates."""
-    for file in filter(is_stopped_certbot_renewal, map(Path, renewal_files)):
-        yield f"certbot will renew its certificate {file.stem} again."
-    yield from describe_manual_resumption(renewal_files)
 
 
 def describe_manual_resumption(renewal_files: Iterable[str]) -> Iterator[str]:

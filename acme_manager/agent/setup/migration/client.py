@@ -9,11 +9,13 @@ from http import HTTPStatus
 import attrs
 import trio
 
+from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.migration.state import MigratedCertificate, Migration
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.enroller import ClusterNodes, HostEnroller
+from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.domain.hosts.migration import (
     MAX_MIGRATION_TEXT_CHARACTERS,
     MAX_MIGRATION_WAIT_SECONDS,
@@ -40,7 +42,19 @@ class MigrationClient:
     """The requests of one migration. Each request can be repeated. Methods raise AcmeManagerError."""
 
     host: HostEnroller
-    migration: Migration
+    migration: MigrationRequest
+
+    @classmethod
+    def create(cls, places: AgentInstallation, migration: MigrationRequest) -> MigrationClient:
+        """Return the client for a migration's server."""
+        tls = AgentFlags(
+            tls_pinned_key=migration.pinned_key,
+            client_cert_file=migration.client_cert_file,
+            client_key_file=migration.client_key_file,
+        )
+        return cls(
+            HostEnroller(places=places, url=migration.url, tls=tls, nodes=ClusterNodes(migration.node_urls)), migration
+        )
 
     def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:
         """Return what an enrollment token is for, and what the server would not select, without using the token."""
@@ -84,16 +98,12 @@ class MigrationClient:
         params = MigrationCredentials(id=self.migration.id, secret=self.migration.secret)
         return self.host.send_with_api_token(partial(self._send_with_client, "/token", params)).token
 
-    def report(self, certificates: Iterable[MigratedCertificate]) -> None:
+    def report(self, outcomes: Iterable[SwitchResult]) -> None:
         """Report the outcomes. The server deletes the abandoned certificates that nothing else uses."""
         results = tuple(
-            SwitchResult(
-                key=certificate.selection.key,
-                outcome=certificate.outcome,
-                detail=certificate.detail[:MAX_MIGRATION_TEXT_CHARACTERS],
-            )
-            for certificate in certificates
-            if certificate.outcome and certificate.selection.order is not OrderState.ORDERING  # the server refuses that
+            attrs.evolve(result, detail=result.detail[:MAX_MIGRATION_TEXT_CHARACTERS])
+            for result in outcomes
+            if self.migration.selections[result.key].order is not OrderState.ORDERING  # the server refuses that
         )
         if results:
             params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)

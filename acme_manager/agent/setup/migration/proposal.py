@@ -10,7 +10,6 @@ from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.inventory.host import HostInventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser, SkipReason
 from acme_manager.agent.setup.inventory.renewals import describe_continuing_renewal, describe_stopping_renewal
-from acme_manager.agent.setup.migration.state import MigratedCertificate
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers, get_web_server_name
 from acme_manager.domain.hosts.migration import (
     MAX_PROPOSED_CERTIFICATES,
@@ -144,25 +143,6 @@ def _describe_carried_settings(candidates: Collection[Candidate]) -> Iterator[st
     for profile in sorted({candidate.profile for candidate in candidates if candidate.profile}):
         names = [candidate.names[0] for candidate in candidates if candidate.profile == profile]
         yield f"These certificates keep the profile '{profile}', if the issuer offers that profile: {', '.join(names)}."
-
-
-def describe_lost_settings(certificate: MigratedCertificate) -> Iterator[str]:
-    """Yield the old client's settings that an installed certificate lacks.
-
-    The CA may lack the profile, the certificate may have existed before, and a server of 0.5.0 ignores both settings.
-    """
-    selection = certificate.selection
-    candidate = certificate.candidate
-    if certificate.is_abandoned or not selection.entry:
-        return
-    command = f"acme-manager certificate update {certificate.identity}"
-    if candidate.reuses_key and not selection.reuse_key:
-        yield f"Unlike the old client, each renewal replaces the key. To keep the key, run `{command} --reuse-key`."
-    if candidate.profile and selection.entry.get("profile") != candidate.profile:
-        yield (
-            f"The certificate lacks the old client's profile '{candidate.profile}'. To choose one of the CA's "
-            f"profiles, run `{command} --profile PROFILE`."
-        )
 
 
 def describe_overridden_reasons(status: MigrationStatus) -> Iterator[str]:

@@ -1,128 +1,108 @@
-"""The part of `setup --undo` that only a migration needs: removing its routes, and reporting to the server."""
+"""The part of `setup --undo` that only a migration needs: telling the server to delete its certificates."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from acme_manager.agent.config.model import AgentConfig
-from acme_manager.agent.setup.agent_files import AgentInstallation, UndoableHostSetup
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.changes import ChangeRecord, index_migration_bindings
+from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.client import MigrationClient
-from acme_manager.agent.setup.migration.removal import reclaim_from_old_clients
-from acme_manager.agent.setup.migration.routes import MigrationRoutes
-from acme_manager.agent.setup.migration.state import Migration, load_migrations
-from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.common.errors import AcmeManagerError
-from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome
+from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome, SwitchResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
-def describe_migration(places: AgentInstallation, setup: UndoableHostSetup) -> str:
-    """Return a phrase that tells a setup's migration from the other migrations of this host."""
+def describe_migration(migrations: Mapping[str, MigrationRequest], record: ChangeRecord) -> str:
+    """Return a phrase that tells a change's migration from the other migrations of this host."""
     names = [
-        certificate.name
-        for migration in _list_migrations(places, [setup])
-        for certificate in migration.certificates.values()
+        selection.names[0]
+        for migration in _list_migrations(migrations, [record])
+        for selection in migration.selections.values()
     ]
-    return f"the migration of {format_truncated_name_list(names or [setup.metadata.name])}"
+    return f"the migration of {format_truncated_name_list(names or [record.metadata.name])}"
 
 
-def describe_migration_undo(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Iterator[str]:
-    """Yield what an undo does besides reverting files, and what the user has to do."""
-    certificates = [
-        certificate
-        for migration in _list_migrations(places, setups)
-        for certificate in migration.certificates.values()
-        if not certificate.is_abandoned
+def describe_migration_undo(
+    migrations: Mapping[str, MigrationRequest], undone: Sequence[ChangeRecord]
+) -> Iterator[str]:
+    """Yield what an undo does on the server, and what the user has to do."""
+    candidates = [
+        migration.candidates[key]
+        for migration in _list_migrations(migrations, undone)
+        for key in migration.selections
+        if not migration.is_abandoned(key)
     ]
-    if any(certificate.route_server or certificate.uses_port_80 for certificate in certificates):
-        yield "The challenge routes are removed, and the relay is stopped unless other certificates need it."
-    if certificates:
+    if candidates:
         yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
-    modules = sorted({module for setup in setups if setup.metadata.migration for module in setup.metadata.modules})
-    if modules:
-        yield f"Apache may keep the modules {', '.join(modules)}. If no site needs them, disable them with a2dismod."
-    for certificate in certificates:
-        for user in certificate.candidate.users:
-            if user.target and certificate.is_in_use:
-                old_file = certificate.candidate.file or "its previous certificate"
-                yield f"After the undo, {user.service} must use {old_file} again."
+    for candidate in candidates:
+        for user in candidate.users:
+            if user.target:
+                yield f"After the undo, {user.service} must use {candidate.file or 'its previous certificate'} again."
 
 
-def undo_migrations(
-    places: AgentInstallation,
-    reverted: Sequence[UndoableHostSetup],
-    remaining: Sequence[UndoableHostSetup],
-    config: AgentConfig | None,
-    interruption: Interruption,
-) -> Sequence[str]:
-    """Release the certificates of the reverted setups' migrations, and return what remains on the server.
+def undo_migrations(facts: HostFacts, undone: Sequence[ChangeRecord]) -> Sequence[str]:
+    """Release the certificates of the undone changes' migrations, and return what remains on the server.
 
-    `config` is the agent's configuration after the undo, or None if it is invalid. Raises AcmeManagerError and OSError.
+    `facts` are from before the undo. Raises OSError.
     """
+    if not undone:
+        return []
+    journal = Journal(facts.places)
+    config = HostFacts(facts.places).config
+    remaining_migrations = {record.metadata.migration for record in facts.changes if record not in undone}
     lines = list[str]()
-    for migration in _list_migrations(places, reverted):
-        identities = {certificate.identity for certificate in migration.certificates.values()}
-        if config:
-            identities &= set(config.certificates_by_identity)
-        is_complete = all(setup.metadata.migration != migration.id for setup in remaining)
-        lines += _undo_migration(places, migration, identities, interruption, is_complete=is_complete)
-    if config:
-        lines += reclaim_from_old_clients(places, config, interruption)
+    for migration in _list_migrations(facts.migrations, undone):
+        bindings = index_migration_bindings(facts.changes, migration.id)
+        installed_keys = {
+            key
+            for key, binding in bindings.items()
+            if binding.identity and (config is None or binding.identity in config.certificates_by_identity)
+        }
+        is_complete = migration.id not in remaining_migrations  # otherwise, an earlier run stays in place
+        lines += _report_undo(MigrationClient.create(facts.places, migration), installed_keys, is_complete=is_complete)
+        if is_complete:
+            journal.delete_migration(migration.id)
+        else:
+            journal.save_migration(migration)
     return list(dict.fromkeys(lines))
 
 
-def _list_migrations(places: AgentInstallation, setups: Sequence[UndoableHostSetup]) -> Sequence[Migration]:
-    """Return the setups' migrations, the first started last, because later migrations share its routes and token."""
-    migrations = load_migrations(places)
-    ids_by_start = dict.fromkeys(setup.metadata.migration for setup in reversed(setups))
+def _list_migrations(
+    migrations: Mapping[str, MigrationRequest], records: Sequence[ChangeRecord]
+) -> Sequence[MigrationRequest]:
+    """Return the changes' migrations, the first started last, because later migrations share its token."""
+    ids_by_start = dict.fromkeys(record.metadata.migration for record in reversed(records))
     return [migrations[migration_id] for migration_id in reversed(ids_by_start) if migration_id in migrations]
 
 
-def _undo_migration(
-    places: AgentInstallation,
-    migration: Migration,
-    remaining_identities: Collection[str],
-    interruption: Interruption,
-    *,
-    is_complete: bool,
-) -> Sequence[str]:
-    """Undo one migration. Unless the undo `is_complete`, an earlier run of the migration stays in place."""
-    undone = [
-        certificate
-        for certificate in migration.certificates.values()
-        if not certificate.is_abandoned and (is_complete or certificate.identity not in remaining_identities)
+def _report_undo(client: MigrationClient, installed_keys: Collection[str], *, is_complete: bool) -> Sequence[str]:
+    migration = client.migration
+    undone_keys = [
+        key
+        for key in migration.selections
+        if not migration.is_abandoned(key) and (is_complete or key not in installed_keys)
     ]
-    for certificate in undone:
-        certificate.outcome = SwitchOutcome.UNDONE
-        certificate.detail = ""
-        certificate.is_in_use = False
-    host = migration.create_enroller(places)
-    routes = MigrationRoutes(host, migration)
-    routes.remove_abandoned(interruption)
-    routes.release_port_80()
-    released = [certificate for certificate in undone if certificate.identity not in remaining_identities]
+    migration.results |= {key: SwitchResult(key=key, outcome=SwitchOutcome.UNDONE) for key in undone_keys}
+    released_keys = [key for key in undone_keys if key not in installed_keys]
     lines = []
     try:
-        MigrationClient(host, migration).report(released)
+        client.report(migration.results[key] for key in released_keys)
     except AcmeManagerError as error:
         lines.append(f"\nThe undo could not be reported to the server: {error}")
-        released = []
-    remaining = [
-        certificate.name
-        for certificate in undone
-        if certificate.selection.order is OrderState.ISSUED
-        and (certificate.selection.reused or certificate not in released)
+        released_keys = []
+    remaining_names = [
+        selection.names[0]
+        for selection in map(migration.selections.__getitem__, undone_keys)
+        if selection.order is OrderState.ISSUED and (selection.reused or selection.key not in released_keys)
     ]
-    if remaining:
+    if remaining_names:
         lines.append(
-            f"\nThe server keeps the certificates for {', '.join(remaining)}. Delete those that you don't need."
+            f"\nThe server keeps the certificates for {', '.join(remaining_names)}. Delete those that you don't need."
         )
-    if released:
+    if released_keys:
         lines.append(
             "\nThe server keeps a certificate of this migration only if something else uses it. Nothing was revoked."
         )
-    if is_complete:
-        migration.get_file(places).unlink()
-    else:
-        migration.save(places)
     return lines

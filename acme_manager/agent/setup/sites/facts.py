@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from acme_manager.agent.setup.agent_files import UndoableHostSetup
+from acme_manager.agent.setup.journal.changes import ChangeRecord
 from acme_manager.agent.setup.sites.originals import SavedFiles, SiteOriginals, derive_originals
 from acme_manager.agent.setup.sites.restore import SiteFacts
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, read_text_losslessly
@@ -17,7 +17,7 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 
 
-def read_originals(setup: UndoableHostSetup) -> SiteOriginals:
+def read_originals(setup: ChangeRecord) -> SiteOriginals:
     """Return the original state of the sites that a recorded command has changed."""
     return derive_originals(setup.metadata.web_server, _read_saved_files(setup))
 
@@ -39,8 +39,8 @@ def read_site_facts(web_server: str, commands: Sequence[SiteOriginals], retired_
 
 
 def select_setups_to_revert(
-    setups: Sequence[UndoableHostSetup], removed_files: Collection[str], remaining_files: Collection[str]
-) -> Sequence[UndoableHostSetup]:
+    setups: Sequence[ChangeRecord], removed_files: Collection[str], remaining_files: Collection[str]
+) -> Sequence[ChangeRecord]:
     """Return the setups that have given a removed service's files to the web servers that still name those files.
 
     The result includes earlier setups, so that no site goes back to the certificate of a service that is gone too.
@@ -67,7 +67,7 @@ def select_setups_to_revert(
     return selected
 
 
-def _read_saved_files(setup: UndoableHostSetup) -> SavedFiles:
+def _read_saved_files(setup: ChangeRecord) -> SavedFiles:
     copies = {path: setup.read_saved_copies(path) for path in map(Path, setup.metadata.edited)}
     return SavedFiles(
         before={path: before or "" for path, (before, _) in copies.items()},

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.sites.switching import HostSetupPlan
+from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
 from acme_manager.agent.web_config.model import ANY_ADDRESS
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -42,7 +42,7 @@ class NameResult(msgspec.Struct, frozen=True):
         return f"  {self.name}: {self.status}{self.details}"
 
 
-def list_name_results(plan: HostSetupPlan, confirmed: Mapping[NameOutcome, str]) -> Sequence[NameResult]:
+def list_name_results(plan: SiteSwitch, confirmed: Mapping[NameOutcome, str]) -> Sequence[NameResult]:
     """Return the results for the certificate's names, and for the configured names that its wildcards cover.
 
     `confirmed` has the places at which a client has received the certificate, and the key type that a browser gets.
@@ -71,7 +71,7 @@ def list_name_results(plan: HostSetupPlan, confirmed: Mapping[NameOutcome, str])
 
 
 def _judge_name(
-    name: str, outcomes: Sequence[NameOutcome], plan: HostSetupPlan, server: str, confirmed: Mapping[NameOutcome, str]
+    name: str, outcomes: Sequence[NameOutcome], plan: SiteSwitch, server: str, confirmed: Mapping[NameOutcome, str]
 ) -> NameResult:
     new = plan.certificate
     if name in plan.change.left_out:
@@ -127,3 +127,8 @@ def _is_missing_over_ipv6(outcomes: Sequence[NameOutcome], file: Path) -> bool:
 def _build_unserved_result(name: str, reason: str, server: str) -> NameResult:
     next_step = f"Add the lines above to a TLS site for this name, and reload {server}."
     return NameResult(name, NameStatus.NOT_SERVED, f": {reason}. {next_step}", reason, is_complete=False)
+
+
+def list_unserved_names(results: Sequence[NameResult]) -> Sequence[str]:
+    """Return the names whose sites the user has to configure."""
+    return [result.name for result in results if result.status is NameStatus.NOT_SERVED]

@@ -21,7 +21,7 @@ from acme_manager.agent.setup.inventory.file_sets import is_below_any
 from acme_manager.agent.setup.inventory.host_files import is_chain_of, read_chain, read_settings_text
 from acme_manager.agent.setup.inventory.sites import read_web_server_sites
 from acme_manager.agent.setup.inventory.survey import list_managed_folders
-from acme_manager.agent.setup.sites.switching import HostSetupPlan
+from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -129,7 +129,7 @@ class OldFileLines:
         ]
 
 
-def describe_old_file_lines(plan: HostSetupPlan, places: AgentInstallation) -> Sequence[str]:
+def describe_old_file_lines(plan: SiteSwitch, places: AgentInstallation) -> Sequence[str]:
     """Return the instructions for the certificates that an applied plan has replaced. Raises ConfigInvalid."""
     replaced_files = [certificate.path for certificate in plan.change.previous if not certificate.is_retained]
     return OldFileLines(places).describe(

@@ -1,4 +1,4 @@
-"""Plans what the install command changes in the files of the agent and of the web server."""
+"""Plans the edits that give a web server's sites a certificate, and the certificate's entry for that web server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.new_host import (
     WEB_SERVER_PROGRAMS,
     EnrolledEntry,
@@ -48,8 +47,8 @@ _NO_HOOK_NOTICE = (
 )
 
 
-class HostSetupPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """The changes that `setup` will make on this host. Without a web server, only the agent's files change.
+class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes for one certificate and one web server. Without a web server, only the agent's files change.
 
     `settings` are those of the agent's entry, without the `hook` and the `check`, which need the changed sites.
     `displaced_files` are the agent's files that the web server no longer serves. `notes` are shown with the change.
@@ -85,24 +84,23 @@ class AgentConfigs(msgspec.Struct, frozen=True, kw_only=True):
     final: str
 
 
-def plan_host_setup(
+def plan_site_switch(
     server: WebServerDriver | None,
     enrollment: HostEnrollment,
-    host: HostEnroller,
+    enrolled: EnrolledEntry,
+    places: AgentInstallation,
     *,
     replaces_exact: bool,
     replaces_other_key_type: bool = False,
-    earlier: Sequence[HostSetupPlan] = (),
+    earlier: Sequence[SiteSwitch] = (),
     dropped_names: Collection[str] = (),
-) -> HostSetupPlan:
-    """Inspect this host's files and plan the changes. Raises AcmeManagerError if the setup can't proceed.
+) -> SiteSwitch:
+    """Plan the changes to the web server's files as they are now. Raises AcmeManagerError if the setup can't proceed.
 
     The plan builds on the `earlier` plans, which are applied together with it.
     """
     earlier_on_server = [plan for plan in earlier if plan.server is server]
     facts = server.kind if server else NGINX
-    places = host.places
-    enrolled = host.choose_entry(enrollment)
     entry = {"install": enrolled.identity, **facts.more}
     new = NewCertificate(
         names=enrollment.names,
@@ -116,7 +114,7 @@ def plan_host_setup(
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=dropped_names,
     )
-    plan = HostSetupPlan(entry=enrolled, certificate=new, server=server, settings=entry)
+    plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)
     if server is None:
         return plan
     if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
@@ -144,7 +142,7 @@ def plan_host_setup(
     return replace(plan, change=change, hook=hook, check=check, displaced_files=displaced, notes=notes)
 
 
-def render_agent_configs(places: AgentInstallation, plans: Sequence[HostSetupPlan]) -> AgentConfigs:
+def render_agent_configs(places: AgentInstallation, plans: Sequence[SiteSwitch]) -> AgentConfigs:
     """Return the agent's configuration at each stage of applying some plans together. Raises AcmeManagerError."""
     common = {
         name: value for plan in plans for name, value in (plan.server.kind if plan.server else NGINX).common.items()
@@ -168,7 +166,7 @@ def render_agent_configs(places: AgentInstallation, plans: Sequence[HostSetupPla
     return AgentConfigs(initial=initial, fallback=fallback, final=final)
 
 
-def _build_entry(plan: HostSetupPlan, **settings: str) -> Mapping[str, Any]:
+def _build_entry(plan: SiteSwitch, **settings: str) -> Mapping[str, Any]:
     return {**plan.settings, **{name: value for name, value in settings.items() if value}}
 
 
@@ -189,7 +187,7 @@ def describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -
 
 
 def _plan_web_server_change(
-    server: WebServerDriver, new: NewCertificate, earlier: Sequence[HostSetupPlan]
+    server: WebServerDriver, new: NewCertificate, earlier: Sequence[SiteSwitch]
 ) -> WebServerConfigChange:
     """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
     if not earlier:

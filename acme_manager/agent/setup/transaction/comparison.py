@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -52,6 +52,13 @@ class ComparisonResult:
     differences: Sequence[str] = ()
     not_compared: Sequence[str] = ()
     confirmed: Mapping[NameOutcome, str] = attrs.field(factory=dict)
+
+    def describe(self) -> Iterator[str]:
+        """Yield what differs from the plan, and what is unknown."""
+        if self.differences:
+            yield "\n  - ".join(["\nOther differences after the change:", *self.differences])
+        if self.not_compared:
+            yield "\n  - ".join(["\nNot compared:", *self.not_compared])
 
 
 def read_configured_leaves(outcomes: Iterable[NameOutcome]) -> Mapping[Path, LeafCertificate]:

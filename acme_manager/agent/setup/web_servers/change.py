@@ -94,12 +94,6 @@ def merge_edits(edits: Iterable[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
     return list(merged.values())
 
 
-def is_any_file_mentioned(certificate_files: Sequence[str], edits: Iterable[ConfigFileEdit]) -> bool:
-    """Return True if the files of some edits now name a certificate file, as they don't after a rollback."""
-    texts = (read_text_losslessly(edit.path) for edit in edits if edit.path.exists())
-    return any(file in text for text in texts for file in certificate_files)
-
-
 class PlannedConfigFiles(ConfigFiles):
     """A configuration as it will be after some edits."""
 

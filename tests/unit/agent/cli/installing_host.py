@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from acme_manager.agent.cli import setup_install, setup_web_server
+from acme_manager.agent.cli import setup_web_server
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.apply.agent_files import AccessRelease
 from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.retirement import Retirement
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.key_types import get_key_algorithm
 from acme_manager.domain.access.token import encode_bearer_token
@@ -28,9 +28,8 @@ class InstallingHost(MigratingHost):
         super().__init__(root, monkeypatch, capsys)
         self._monkeypatch = monkeypatch
         monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
-        monkeypatch.setattr(setup_install, "start_agent_service", lambda _: None)
         monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, enrollment: enrollment)
-        monkeypatch.setattr(Retirement, "release_access", lambda _: [])
+        monkeypatch.setattr(AccessRelease, "release", lambda _: [])
 
     def install(self, domain, *flags, name="", needs_route=True, key_type="ec256", confirms=True):
         name = name or domain

@@ -9,18 +9,19 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.agent.cli import migration_run, setup_host, setup_migration
+from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import certificate_route, host_route, reload_hooks
+from acme_manager.agent.setup import reload_hooks, renewal_check
 from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.apply import deployment, order_routes, routes, runner
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory import host as inventory
+from acme_manager.agent.setup.inventory import observer, survey
 from acme_manager.agent.setup.inventory import sites as inventory_sites
-from acme_manager.agent.setup.inventory import survey
-from acme_manager.agent.setup.migration import client, proposal, routes
+from acme_manager.agent.setup.migration import client, proposal
 from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.targets import local
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -196,7 +197,7 @@ class MigratingHost:
         monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
         for module in (switching, reload_hooks):
             monkeypatch.setattr(module, "SYSTEMD_RUNTIME_DIR", self.root / "none")
-        for module in (setup_migration, proposal, routes, certificate_route):
+        for module in (observer, proposal):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
         monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
         monkeypatch.setattr(inventory, "_has_trusted_root", lambda *_: True)
@@ -209,7 +210,7 @@ class MigratingHost:
         monkeypatch.setattr(WebServerDriver, "is_running", True)
         monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: self._reload())
         monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: self._run_agent())
-        monkeypatch.setattr(migration_run, "start_agent_service", lambda _: self._record("start"))
+        monkeypatch.setattr(deployment, "start_agent_service", lambda _: self._record("start"))
         monkeypatch.setattr(local, "deploy_and_verify", self._verify_service)
 
     def _replace_server_and_relay(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,7 +242,7 @@ class MigratingHost:
                 name: self.unrouted[name] for name in self.unrouted.keys() & names
             },
         }
-        for module in (routes, host_route, certificate_route):
+        for module in (observer, order_routes, renewal_check, routes, runner):
             for name in fakes.keys() & vars(module):
                 monkeypatch.setattr(module, name, fakes[name])
 

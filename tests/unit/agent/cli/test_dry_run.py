@@ -14,11 +14,12 @@ from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.main import main
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.setup.recorded_changes import record_agent_files
 
 pytestmark = pytest.mark.exhaustive
 
@@ -104,8 +105,7 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
 
 def prepare_setup(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     places = AgentInstallation(host.folder / "root")
-    record = HostSetupMetadata(name="a", web_server="", own=[str(places.token)], edited=[], uses=[], was_enabled=False)
-    with record_changes_for_undo(places.undo_records, record):
+    with record_agent_files(places, places.token):
         places.token.write_text("token")
 
     def enroll(_host: object, _token: str, consume: bool = False, _error: str = "") -> HostEnrollment:

@@ -15,17 +15,19 @@ import pytest
 import trio
 import yaml
 
-from acme_manager.agent.cli import main, setup_host, setup_undo
+from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.apply import services as applied_services
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.targets import local, local_owners
 from acme_manager.common.installation.files import FLAGS_VARIABLE
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
+from tests.unit.agent.setup.recorded_changes import record_agent_files
 
 __all__ = ["host"]
 pytestmark = pytest.mark.exhaustive
@@ -110,7 +112,7 @@ def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         (root / "bin" / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(root / "bin"), prepend=":")
     places = AgentInstallation(root)
-    places.undo_records.mkdir(parents=True)
+    places.journal.mkdir(parents=True)
     checksum = hashlib.sha256((root / "bin/deliver").read_bytes()).hexdigest()
     places.config.write_text(CONFIG.format(root=root, uid=os.getuid(), checksum=checksum))
     (root / "password").write_text("new-secret")
@@ -127,7 +129,7 @@ def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, earlier: earlier)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
     monkeypatch.setattr(local, "START_WAIT_SECONDS", 0.0)
-    monkeypatch.setattr(setup_undo, "START_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(applied_services, "START_WAIT_SECONDS", 0.0)
     machine = Machine(root, capsys)
     assert sorted(machine.take_calls()) == ["app", "db", "nas:old-secret", "site"]
     return machine
@@ -395,10 +397,9 @@ def test_removal_ends_the_access_that_its_undo_needs(machine: Machine, host: Hos
 
 def test_undo_ends_the_access_unless_another_entry_has_the_certificate(machine: Machine, host: Host) -> None:
     places = AgentInstallation(machine.root)
-    record = HostSetupMetadata(name="a", web_server="", own=[str(places.config)], edited=[], uses=[], was_enabled=True)
     places.config.write_text(machine.config.replace("  - install: other\n", ""))
     for identity in ("other", "alice/other"):
-        with record_changes_for_undo(places.undo_records, record):
+        with record_agent_files(places, places.config, was_enabled=True):
             places.config.write_text(
                 machine.config.replace("certificate:\n", f"certificate:\n  - install: {identity}\n")
             )

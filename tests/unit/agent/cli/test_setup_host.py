@@ -22,14 +22,15 @@ from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup import agent_service, reload_hooks
-from acme_manager.agent.setup.agent_files import AgentInstallation, HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx
-from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerDriver
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.common.config import dotenv
@@ -38,6 +39,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.cli.fake_comparison import FakeComparison
 from tests.unit.agent.setup.nginx_site import use_nginx_site
+from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
@@ -295,7 +297,7 @@ def test_failed_setup_is_rolled_back_and_retried_without_an_enrollment_token(
     code, output = setup("--yes")
     assert (code, nginx_site.read_text(), read_left_out_names(tmp_path)) == (1, before, {"a.test"})
     assert "a loss\nThe previous configuration of nginx is restored" in output
-    assert '"token":""' in AgentInstallation(tmp_path).unfinished_setup.read_text()
+    assert Journal(AgentInstallation(tmp_path)).find_install_request().enrollment.token == ""
 
     monkeypatch.setattr(FakeComparison, "losses", [])
     monkeypatch.delattr(HostEnroller, "submit_enrollment_token")
@@ -439,11 +441,8 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
 ) -> None:
     site, applied = tmp_path / "site", list[object]()
     site.write_text("old;")
-    facts = HostSetupMetadata(
-        name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False
-    )
-    with record_changes_for_undo(AgentInstallation(tmp_path).undo_records, facts):
-        site.write_text("new")
+    edit = ConfigFileEdit(path=site, before="old;", after="new")
+    apply_recorded_edits(AgentInstallation(tmp_path), "nginx", [edit], ["new"])
     monkeypatch.setattr(WebServerDriver, "is_installed", True)
     monkeypatch.setattr(WebServerDriver, "is_running", True)
     monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: applied.append(site.read_text()))
@@ -629,7 +628,7 @@ def test_host_can_be_retired_after_certificates_were_merged(
     assert setup("--undo", "--all", "--yes")[0] == 0
     assert nginx_site.read_text() == own_edit + original
     assert places.config.exists() == places.token.exists() == bool(own_edit)
-    assert not places.undo_records.exists()
+    assert not places.journal.exists()
 
 
 @pytest.mark.exhaustive

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
 import re
 import shutil
 import signal
@@ -23,7 +22,7 @@ from acme_manager.agent.setup.challenges.model import strip_routes
 from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory import survey
-from acme_manager.agent.setup.migration.state import lock_migrations
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.targets import local_questions
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
@@ -62,7 +61,7 @@ def configure_postfix(host, file):
 def expect_undo(host, files):
     assert host.setup("--undo", "--yes") == 0, host.output
     assert host.read_files() == files
-    assert not list(host.places.undo_records.rglob("*.json"))
+    assert not list(host.places.journal.rglob("*.json"))
 
 
 @pytest.mark.exhaustive
@@ -73,7 +72,7 @@ def test_all_certificates_share_each_reload_and_one_undo(host):
     host.expect_migrated(*NAMES)
     assert f"{DEAD_NAME}: dropped" in host.output
     assert "new.test: served by nginx on port 443" in host.output
-    assert [file.stat().st_mode & 0o077 for file in host.places.migrations.iterdir()] == [0]
+    assert [file.stat().st_mode & 0o077 for file in host.places.journal.glob("*/request.json")] == [0]
     assert (host.migrate(), host.server.ordered) == (0, list(NAMES))
     expect_undo(host, files)
     assert set(host.server.results.values()) == {"undone"}
@@ -463,15 +462,12 @@ def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, m
     files = host.read_files()
     host.server.status = replace(host.server.status, given_names=(("a.test",),))
     assert host.migrate("--yes") == 0, host.output
-    (first_file,) = host.places.migrations.iterdir()
 
     monkeypatch.setenv("ACME_MANAGER_CODE", "a3ub-gwu7-vcgi-tric-gj2g-yvjm")
     host.server = FakeServer()
     host.server.reachable_names = {"a.test"}
     host.server.status = replace(host.server.status, given_names=(("added.test", "a.test"),))
     assert host.migrate("--yes") == 0, host.output
-    (second_file,) = set(host.places.migrations.iterdir()) - {first_file}
-    os.utime(second_file, (0, 0))  # as if `service remove` had saved the first migration since
 
     assert host.setup("--undo", "--all", "--yes") == 1
     assert "added.test would get" in host.output
@@ -518,9 +514,9 @@ def test_proposal_explains_a_name_that_the_certificate_of_its_site_lacks(empty_h
 
 def test_second_command_and_flags_of_other_setups_are_refused(host):
     assert host.migrate("--target=mail") == host.setup("--migrate", "--undo") == 2
-    with lock_migrations(host.places):
-        assert (host.migrate(), "another command is migrating" in host.output) == (1, True)
-        assert (host.setup("--undo"), "another command is migrating" in host.output) == (1, True)
+    with Journal(host.places).lock():
+        assert (host.migrate(), "another command is changing" in host.output) == (1, True)
+        assert (host.setup("--undo"), "another command is changing" in host.output) == (1, True)
 
 
 def test_install_command_of_a_staging_certificate_leaves_a_trusted_mail_certificate(empty_host, monkeypatch):

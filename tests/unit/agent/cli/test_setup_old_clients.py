@@ -100,7 +100,7 @@ def test_removal_and_undo_of_the_migration_resume_the_renewals(host):
 
 @pytest.mark.exhaustive
 def test_removal_resumes_a_renewal_whose_files_another_service_reads_again(host):
-    shutil.rmtree(host.places.undo_records)  # only the stop is recorded
+    shutil.rmtree(host.places.journal)  # only the stop is recorded
     assert host.setup(STOP, "--yes") == 0
     write(host.root, {"etc/app.conf": f"cert {host.root}/etc/letsencrypt/live/b.test/fullchain.pem\n"})
     assert remove_service(host.places, "le/b.test", ServiceRemoveFlags(yes=True, force=True)) == 0

@@ -6,11 +6,10 @@ import shutil
 
 import pytest
 
-from acme_manager.agent.cli import setup_option_copies
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
-from acme_manager.agent.setup.sites import switching
+from acme_manager.agent.setup.sites import switching, tls_options
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.certbot_files import write
@@ -69,7 +68,7 @@ def test_rollback_removes_the_new_copies(host):
 def test_sites_that_were_migrated_without_copies_are_switched_later_and_stay_undoable(host, monkeypatch):
     original = host.sites.read_text()
     monkeypatch.setattr(switching, "add_option_copies", lambda _server, change, *_: change)
-    monkeypatch.setattr(setup_option_copies, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(tls_options, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
     assert host.migrate() == 0, host.output
     files = host.read_files()
     for flags, exit_code in (("--dry-run",), 0), ((), 1), (("--yes", "--undo"), 2):

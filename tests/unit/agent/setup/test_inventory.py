@@ -15,11 +15,11 @@ from cryptography import x509
 
 from acme_manager.agent.host import service_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.setup import old_clients
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
 from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
+from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.web_servers import apache, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification.probe import TlsProbeResult
@@ -70,8 +70,10 @@ class Host:
         return msgspec.json.decode(msgspec.json.encode(found.candidates), type=list[Candidate])
 
     def stop(self) -> str:
-        certificates = survey.HostSurvey(self.places).client_certificates
-        return "\n".join(old_clients.stop_renewals(self.places, certificates)).replace(str(self.root), "")
+        facts = HostFacts(self.places)
+        plan = facts.examine_stops(facts.client_certificates)
+        lines = [*plan.describe(), *(stop.apply() for stop in plan.automatic_stops)]
+        return "\n".join(lines).replace(str(self.root), "")
 
     def is_stopped(self) -> bool:
         return STOPPED in (self.root / RENEWAL).read_text()

@@ -22,8 +22,9 @@ from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges import relay_service
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.client import MigrationClient
-from acme_manager.agent.setup.migration.state import Migration, load_migrations
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info
@@ -101,8 +102,8 @@ class Cluster:
         return HostEnroller(places=self.places, url=url or self.first.url, tls=AgentFlags(tls_pinned_key=self.pin))
 
     def start_migration(self) -> MigrationClient:
-        migration = Migration(id="id", secret="secret", url=self.first.url, pinned_key=self.pin)
-        client = MigrationClient(migration.create_enroller(self.places), migration)
+        migration = MigrationRequest(id="id", secret="secret", url=self.first.url, pinned_key=self.pin)
+        client = MigrationClient.create(self.places, migration)
         client.preview(CODE)
         return client
 
@@ -135,11 +136,10 @@ def test_migration_of_a_new_host_continues_at_another_node_and_stays_there(clust
 
 
 def test_retry_and_undo_of_a_migration_know_the_nodes_without_an_agent(cluster: Cluster) -> None:
-    cluster.places.migrations.mkdir(parents=True)
-    cluster.start_migration().migration.save(cluster.places)
+    Journal(cluster.places).save_migration(cluster.start_migration().migration)
     cluster.first.stop()
-    migration = load_migrations(cluster.places)["id"]
-    assert MigrationClient(migration.create_enroller(cluster.places), migration).find_status()
+    migration = Journal(cluster.places).index_migrations()["id"]
+    assert MigrationClient.create(cluster.places, migration).find_status()
 
 
 def test_relay_of_a_new_host_gets_all_nodes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,13 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.setup.agent_files import (
-    HostSetupMetadata,
-    compute_reverted_agent_files,
-    list_undoable_setups,
-    record_changes_for_undo,
-    revert_text_change,
-)
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files, revert_text_change
+from acme_manager.agent.setup.journal.store import Journal
+from tests.unit.agent.setup.recorded_changes import record_agent_files
 
 BEFORE = "certificate:\n- install: a\n  check: a:443\n"
 AFTER = "certificate:\n- install: ours\n- install: a\n  check: a:443\n"
@@ -40,21 +37,21 @@ def test_replaced_lines_are_restored() -> None:
 
 
 def test_backups_are_private_to_root_and_later_edits_are_preserved(tmp_path: Path) -> None:
-    place, config, token = (tmp_path / name for name in ("kept", "config", "token"))
-    facts = HostSetupMetadata(
-        name="www.example.com", web_server="", own=[str(config), str(token)], edited=[], uses=[], was_enabled=False
-    )
-    with pytest.raises(OSError, match="full"), record_changes_for_undo(place, facts):
+    places = AgentInstallation(tmp_path)
+    journal = Journal(places)
+    config = places.config
+    token = places.token
+    with pytest.raises(OSError, match="full"), record_agent_files(places, config, token):
         raise OSError("full")
-    assert list_undoable_setups(place) == []  # it has changed nothing
-    with record_changes_for_undo(place, facts):
+    assert journal.list_changes() == []  # the command has changed nothing
+    with record_agent_files(places, config, token):
         config.write_text("one: 1\n")
         token.write_text("t")
-    assert place.stat().st_mode & 0o777 == 0o700
-    (setup,) = list_undoable_setups(place)
-    assert compute_reverted_agent_files([setup]) == {config: None, token: None}
+    assert journal.folder.stat().st_mode & 0o777 == 0o700
+    records = journal.list_changes()
+    assert compute_reverted_agent_files(records) == {config: None, token: None}
 
     config.write_text("one: 1\ntwo: 2\n")
-    assert compute_reverted_agent_files([setup]) is None
-    setup.delete_undo_record()
-    assert list_undoable_setups(place) == []
+    assert compute_reverted_agent_files(records) is None
+    journal.delete_changes(records)
+    assert journal.list_changes() == []

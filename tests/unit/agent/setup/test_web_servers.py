@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.cli import web_server_undo
+from acme_manager.agent.setup.plan import restoration
 from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
@@ -131,9 +131,9 @@ def predict_undo_rejections(module, setup: WebServerConfigChange) -> list[str]:
     """Apply a setup, and return the names that its undo warns about."""
     applied(setup)
     edits = [ConfigFileEdit(path=edit.path, before=edit.after, after=edit.before) for edit in setup.edits]
-    outcomes = web_server_undo._predict_undo(module.WEB_SERVER, edits).outcomes
+    outcomes = restoration._predict_outcomes(module.WEB_SERVER, edits).outcomes
     assert any(outcome.was_covered for outcome in outcomes)
-    rejections = web_server_undo._list_rejections(outcomes, TrustStore(read_trusted_roots(None)))
+    rejections = restoration._list_rejections(outcomes, TrustStore(read_trusted_roots(None)))
     return [rejection.split()[0] for rejection in rejections]
 
 

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import attrs
 import pytest
 
-from acme_manager.agent.cli import setup_undo
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.setup.apply.agent_files import forget_released_sites
 from acme_manager.agent.verification import evidence_store, services, verifier, web_servers
 from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.nginx import read_nginx_sites
@@ -138,7 +138,7 @@ async def test_site_that_an_undo_has_reverted_is_not_lost(web: WebHost) -> None:
     edit = SimpleNamespace(
         before=f"ssl_certificate {get_certificate_paths(config.common, 'web').certificate};", after=""
     )
-    setup_undo._forget_reverted_sites(config, [edit])
+    forget_released_sites(config, [edit])
     assert await web.verify() == "not seen"
 
 

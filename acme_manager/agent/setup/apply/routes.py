@@ -1,9 +1,12 @@
-"""Adds and removes a web server's challenge route together with the relay, for every kind of install command."""
+"""Adds and removes a web server's challenge route together with the relay."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+
+import attrs
+from msgspec.structs import replace
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import (
@@ -15,6 +18,9 @@ from acme_manager.agent.setup.challenges.relay_service import (
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import has_route, plan_routes
 from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding
+from acme_manager.agent.setup.plan.routes import RoutesPlan, describe_failed_removal
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
@@ -37,10 +43,9 @@ def adding_route(
     if not (change.edits or change.outcomes):  # the configuration can't be edited
         yield change
         return
-    with _build_transaction(
-        server, change, interruption
-    ).begin():  # even without edits: a killed run may lack its reload
-        yield change
+    # Even without edits, because a killed command may lack its reload.
+    with _build_transaction(server, change, interruption).begin() as comparison:
+        yield replace(change, warnings=[*change.warnings, *attrs.evolve(comparison, not_compared=()).describe()])
 
 
 def add_route_if_working(
@@ -66,30 +71,39 @@ def add_route_if_working(
     return change
 
 
-def remove_route(
-    places: AgentInstallation,
-    server_names: Collection[str],
-    interruption: Interruption,
-    *,
-    remove: Collection[str],
-    keep: Collection[str],
-) -> None:
-    """Take the route from the sites that only the names in `remove` need, and stop the relay with the last route.
+def restore_route(places: AgentInstallation, binding: RecordedBinding, interruption: Interruption) -> Sequence[str]:
+    """Give the certificate of an undone removal its route or port 80 again. Return a warning after a failure."""
+    try:
+        host = HostEnroller.for_enrolled_host(places)
+        if binding.route_listener == PUBLIC_RELAY:
+            enable_relay(host, RelaySocket.PUBLIC)
+        else:
+            names = [name for name in binding.names if not name.startswith("*.")]
+            add_route_if_working(host, WEB_SERVERS[binding.route_listener], names, interruption)
+    except (AcmeManagerError, OSError) as error:
+        return [
+            f"\nWarning: the challenge route for {binding.identity} could not be restored: {error}\n"
+            "Fix the cause, and run a new install command for that certificate."
+        ]
+    return []
 
-    `keep` has all names that still need a route on this host. Raises AcmeManagerError and OSError.
+
+def remove_routes(facts: HostFacts, routes: RoutesPlan, interruption: Interruption) -> Sequence[str]:
+    """Remove the routes that nothing needs, and close the relay's sockets. Return a warning after a failure.
+
+    Raises HostCommandFailed and OSError if port 80 can't be closed.
     """
-    servers = _list_installed_servers(server_names)
-    for server in servers:
-        if remove and has_route(server):
-            change = plan_routes(server, remove=remove, keep=keep)
-            if change.edits:
-                _build_transaction(server, change, interruption).run()
-    if not (keep or any(map(has_route, servers))):
-        disable_relay(places, RelaySocket.LOOPBACK)
-
-
-def _list_installed_servers(names: Collection[str]) -> Sequence[WebServerDriver]:
-    return [server for name, server in WEB_SERVERS.items() if name in names and server.is_installed]
+    if RelaySocket.PUBLIC in routes.closed_sockets:
+        disable_relay(facts.places, RelaySocket.PUBLIC)
+    try:
+        for name, change in routes.removals.items():
+            _build_transaction(WEB_SERVERS[name], change, interruption).run()
+        servers = (WEB_SERVERS[name] for name in routes.removals)
+        if RelaySocket.LOOPBACK in routes.closed_sockets and not any(map(has_route, servers)):
+            disable_relay(facts.places, RelaySocket.LOOPBACK)
+    except (AcmeManagerError, OSError) as error:
+        return [describe_failed_removal(routes.released_names, error)]
+    return []
 
 
 def _build_transaction(

@@ -6,14 +6,13 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import count
 
-from msgspec.structs import replace
-
-from acme_manager.agent.cli.setup_target import apply_target_plan
 from acme_manager.agent.config.services import list_local_services
-from acme_manager.agent.setup.agent_files import HostSetupMetadata, record_changes_for_undo
+from acme_manager.agent.setup.apply.services import apply_target_plan
+from acme_manager.agent.setup.enrolled_entry import choose_entry
 from acme_manager.agent.setup.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser
+from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.new_host import HostEnrollment
 from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
@@ -37,7 +36,7 @@ def set_up_services(
     host: HostEnroller,
     candidate: Candidate,
     enrollment: HostEnrollment,
-    record: HostSetupMetadata,
+    recorder: CommandRecorder,
     interruption: Interruption,
 ) -> TargetResult:
     """Export the certificate for each service, and return what the user still has to do. Raises AcmeManagerError."""
@@ -46,7 +45,7 @@ def set_up_services(
     is_complete = True
     for name, users in _group_users(candidate).items():
         plan = _plan_service(host, enrollment, name, users)
-        with record_changes_for_undo(host.places.undo_records, replace(record, own=list(map(str, plan.own_files)))):
+        with recorder.recording_files(plan.own_files):
             result = apply_target_plan(plan, host.places, interruption)
         lines += [f"{name}:", *result.lines]
         if name == MAIL_TARGET_ID and result.is_complete:
@@ -85,7 +84,7 @@ def _plan_service(
     host: HostEnroller, enrollment: HostEnrollment, name: str, users: Sequence[FileUser]
 ) -> LocalTargetPlan:
     """Plan a new export, or the export of an earlier run with the settings that it has now."""
-    entry = host.choose_entry(enrollment)
+    entry = choose_entry(host.places, enrollment)
     services = list_local_services(host.places.load_config(pull_only=True))
     identities = {service.key: service.identity for service in services}
     first_folder = str(host.places.path.absolute() / _EXPORTS_FOLDER / name)

@@ -1,24 +1,28 @@
-"""Switches the sites of one or more plans to their certificates, with one transaction for each web server."""
+"""Switches and restores sites, with one transaction for each web server."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.sites.switching import HostSetupPlan
-from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.plan.planner import HostPlan
+from acme_manager.agent.setup.sites.switching import SiteSwitch
+from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, merge_edits
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
 
 
 @contextmanager
 def switch_sites(
-    plans: Sequence[HostSetupPlan], places: AgentInstallation, interruption: Interruption
+    plans: Sequence[SiteSwitch], places: AgentInstallation, interruption: Interruption
 ) -> Iterator[ComparisonResult]:
     """Apply consecutive plans. Any error, also in the block, rolls back all web servers. Raises AcmeManagerError."""
     trust = TrustStore(read_trusted_roots(places.get_certificate_dir()))
@@ -53,7 +57,38 @@ def switch_sites(
         )
 
 
-def _combine_changes(server: WebServerDriver, plans: Sequence[HostSetupPlan]) -> WebServerConfigChange:
+def restore_sites(
+    facts: HostFacts, plan: HostPlan, recorder: CommandRecorder | None, interruption: Interruption
+) -> Sequence[str]:
+    """Restore and reload the web servers, and return what differs from the plan. Raises AcmeManagerError."""
+    desired = plan.desired
+    notes = list[str]()
+    for name, change in plan.restoration.changes.items():
+        server = WEB_SERVERS[name]
+        if not (change.edits or server.is_running):  # manually reverted files still need a reload
+            continue
+        undone = [record.metadata for record in desired.undone if record.metadata.web_server == name]
+        transaction = WebServerTransaction(
+            server=server,
+            change=change,
+            trust=facts.trust_store,
+            interruption=interruption,
+            accepts_rejection=desired.force or bool(plan.restoration.rejections),
+            stays_stopped=not server.is_running,
+            unused_modules=[module for metadata in undone for module in metadata.modules],
+        )
+        try:
+            with recorder.recording_site_edits(name, change.edits) if recorder else nullcontext():
+                notes += transaction.run().describe()
+        except ChangeRolledBack as error:
+            raise Conflict(
+                f"{error}\nThe agent's files are unchanged. Fix the cause, or remove the agent's certificates from the "
+                "sites manually. Then run this command again. To accept a certificate that clients reject, add --force"
+            ) from None
+    return notes
+
+
+def _combine_changes(server: WebServerDriver, plans: Sequence[SiteSwitch]) -> WebServerConfigChange:
     if len(plans) == 1:
         return plans[0].change
     edits = merge_edits(edit for plan in plans for edit in plan.change.edits)

@@ -1,0 +1,328 @@
+"""The stages that give certificates to the host: routes, orders, files, sites and services.
+
+Each stage handles all bindings at once, with one reload. A binding that fails holds back no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack, suppress
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.agent_service import restart_running_agent_service, start_agent_service
+from acme_manager.agent.setup.apply.certificate_files import (
+    find_server_certificate,
+    install_certificate_files,
+    require_installed,
+)
+from acme_manager.agent.setup.apply.failed_orders import remove_unused_entries
+from acme_manager.agent.setup.apply.migrated_services import set_up_services
+from acme_manager.agent.setup.apply.model import BindingResult, HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.order_routes import (
+    add_order_routes,
+    describe_manual_forwarding,
+    list_order_route_names,
+)
+from acme_manager.agent.setup.apply.routes import add_route_if_working
+from acme_manager.agent.setup.apply.services import apply_target_plan
+from acme_manager.agent.setup.apply.sites import switch_sites
+from acme_manager.agent.setup.desired.model import Binding
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files
+from acme_manager.agent.setup.journal.changes import RecordedBinding
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.new_host import record_left_out_names
+from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
+from acme_manager.agent.setup.plan.planner import HostPlan
+from acme_manager.agent.setup.plan.routes import list_names_to_route, plan_route_addition
+from acme_manager.agent.setup.sites.name_results import list_name_results, list_unserved_names
+from acme_manager.agent.setup.sites.switching import SiteSwitch
+from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
+from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.domain.hosts.migration import OrderState
+
+_Step = Callable[[Sequence[BindingResult], Interruption], Sequence[str]]
+"""Changes the host for all of these bindings, or for none, and returns the lines to print."""
+
+
+class Deployment:
+    """One attempt to deploy the bindings and the service of a plan."""
+
+    def __init__(
+        self, facts: HostFacts, plan: HostPlan, session: ServerSession, recorder: CommandRecorder, output: Output
+    ) -> None:
+        self._facts = facts
+        self._places = facts.places
+        self._plan = plan
+        self._session = session
+        self._host = session.host
+        self._recorder = recorder
+        self._output = output
+        self._results = [_start_result(item) for item in plan.bindings.items]
+        self._planned = self._active  # the bindings for which `_configs` and their plans were made together
+        self._configs = plan.bindings.configs
+        self._has_orders = any(binding.order for binding in plan.desired.bindings)
+        self._is_start_due = False
+        self._result = HostResult(bindings=self._results)
+
+    def run(self) -> HostResult:
+        """Give each binding its result. Raises AcmeManagerError and OSError if the deployment can't go on."""
+        self._save_bindings()
+        self._order()
+        if self._active or not self._results:
+            self._install_files()
+        self._remove_unused_entries()
+        with_sites = [result for result in self._active if _has_site_stage(result)]
+        if with_sites:
+            self._announce("Switching the sites...")
+            self._run_step(self._switch_sites, with_sites)
+        for result in self._active:
+            order = result.binding.order
+            if order and (order.candidate.targets or not order.candidate.web_servers):
+                self._run_step(self._set_up_migrated_services, [result])
+        with defer_interruption() as interruption:
+            self._set_up_service(interruption)
+            self._remove_unused_entries()
+            self._start_agent()
+            self._add_route(interruption)
+        return self._result
+
+    @property
+    def _active(self) -> Sequence[BindingResult]:
+        """The bindings that take part in the next stage."""
+        return [result for result in self._results if not result.failure]
+
+    @property
+    def _planned_route_warnings(self) -> Sequence[str]:
+        """The warnings that the confirmation has shown."""
+        addition = self._plan.routes.addition
+        return addition.change.warnings if addition and not self._has_orders else ()
+
+    def _announce(self, stage: str) -> None:
+        if self._has_orders:  # other commands take only seconds
+            self._output([stage])
+
+    def _save_bindings(self) -> None:
+        self._recorder.record_bindings([result.record for result in self._results])
+
+    def _observe(self) -> HostFacts:
+        return HostFacts(self._places, self._host.tls)
+
+    def _replan(self, results: Sequence[BindingResult], bindings: Sequence[Binding]) -> None:
+        plan = plan_bindings(self._observe(), bindings)
+        for result, item in zip(results, plan.items, strict=True):
+            result.plan = item
+            result.failure = str(item.refusal or "")
+        self._planned = [result for result in results if not result.failure]
+        self._configs = plan.configs
+
+    def _order(self) -> None:
+        """Add the routes that the orders need, and order the certificates.
+
+        On a host without the relay, a binding is held back once. The next run's order shows whether forwarding works.
+        """
+        if not self._has_orders:
+            return
+        forwarding = {result: describe_manual_forwarding(self._facts, self._host, result) for result in self._active}
+        for result, instructions in forwarding.items():
+            if result.binding.order and not result.binding.order.is_repeated:
+                result.failure = instructions
+        unrouted = [result for result in self._active if list_order_route_names(result) and not forwarding[result]]
+        if unrouted:
+            self._announce("Adding the challenge routes...")
+            self._run_step(self._add_order_routes, unrouted)
+        ordering = self._active
+        if not ordering:
+            return
+        self._announce("Ordering the certificates...")
+        for result, binding in zip(ordering, self._session.order([item.binding for item in ordering]), strict=True):
+            result.plan = attrs.evolve(result.plan, binding=binding)
+            if binding.order and binding.order.selection.order is not OrderState.ISSUED:
+                reason = binding.order.selection.error or "the order has not finished in time"
+                result.failure = "\n".join(filter(None, [reason, forwarding[result]]))
+
+    def _add_order_routes(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
+        return add_order_routes(self._facts, self._host, results, interruption, self._save_bindings)
+
+    def _install_files(self) -> None:
+        """Get access to the certificates, and get the files of all certificates with one agent run."""
+        self._announce("Installing the certificates...")
+        with defer_interruption() as interruption:
+            results = self._active
+            bindings = self._session.enroll([result.binding for result in results])
+            if self._has_orders:  # the entries were placeholders
+                self._replan(results, bindings)
+            if self._configs is None:
+                return
+            self._record_entries()
+            entries = [result.plan.entry for result in self._active if result.plan.entry]
+            outcome = install_certificate_files(self._host, entries, self._configs.initial)
+            for result, entry in zip(self._active, entries, strict=True):
+                files = [path for switch in result.plan.switches for path in switch.certificate.paths]
+                result.certificate = find_server_certificate(outcome, entry.identity)
+                try:
+                    require_installed(self._host, outcome, entry, files)
+                except Conflict as error:
+                    result.failure = str(error)
+            interruption.check()
+
+    def _record_entries(self) -> None:
+        facts = self._observe()
+        existing = facts.config.certificates_by_identity if facts.config else {}
+        for result in self._active:
+            identity = result.plan.identity
+            needs_route = result.record.needs_route
+            if not result.binding.enrollment.needs_route:
+                needs_route = bool(needs_route)
+            elif facts.relay_sockets:  # also without a route of its own
+                needs_route = True
+            result.record = replace(
+                result.record, identity=identity, adds_entry=identity not in existing, needs_route=needs_route
+            )
+        self._save_bindings()
+
+    def _switch_sites(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
+        """Switch the sites. The agent's service starts inside the transaction, as nothing else renews their files."""
+        if self._planned != results:
+            self._replan(results, [result.binding for result in results])
+            results = self._planned
+        if self._configs is None:
+            return []
+        switches = [switch for result in results for switch in result.plan.switches if switch.reloads_web_server]
+        try:
+            with ExitStack() as records:
+                for result in results:
+                    self._record_site_edits(records, result)
+                with switch_sites(switches, self._places, interruption) as comparison:
+                    self._configure_agent(self._configs.final, results, comparison.confirmed)
+        except (AcmeManagerError, OSError):
+            if not self._has_orders:
+                with suppress(AcmeManagerError, OSError):  # the server should show the result, the user the cause
+                    self._configure_agent(self._configs.fallback, results, confirmed=None)
+            raise
+        for result in results:
+            result.confirmed = comparison.confirmed
+        return list(comparison.describe())
+
+    def _record_site_edits(self, records: ExitStack, result: BindingResult) -> None:
+        order = result.binding.order
+        superseded = order.candidate.renewals if order else self._plan.desired.superseded
+        for switch in result.plan.switches:
+            records.enter_context(
+                self._recorder.recording_site_edits(
+                    get_web_server_name(switch.server),
+                    switch.change.undoable_edits,
+                    name=result.binding.enrollment.title,
+                    certificate_files=switch.certificate.paths,
+                    renewal_files=list_renewal_files(superseded),
+                )
+            )
+
+    def _configure_agent(
+        self, config: str, results: Sequence[BindingResult], confirmed: Mapping[NameOutcome, str] | None
+    ) -> None:
+        """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback."""
+        write_config_file_atomically(self._places.config, config.encode())
+        for switch in (switch for result in results if result.binding.order is None for switch in result.plan.switches):
+            left_out = switch.certificate.names
+            if confirmed is not None:
+                left_out = list_unserved_names(list_name_results(switch, confirmed))
+            self._record_left_out_names(switch, left_out)
+        self._result.agent_problems = self._host.run_agent_once().problems
+        start_agent_service(self._places)
+        self._is_start_due = False
+
+    def _record_left_out_names(self, switch: SiteSwitch, left_out: Collection[str]) -> None:
+        receiving = {outcome.name for outcome in switch.change.outcomes if outcome.gets_file(switch.certificate.file)}
+        misrouted = receiving.intersection(switch.change.left_out, left_out)
+        common = self._places.load_config(pull_only=True).common
+        record_left_out_names(common, switch.entry.identity, left_out, misrouted)
+
+    def _set_up_migrated_services(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
+        (result,) = results
+        assert result.binding.order is not None
+        self._is_start_due = True
+        candidate = result.binding.order.candidate
+        enrollment = result.binding.enrollment
+        result.services = set_up_services(self._host, candidate, enrollment, self._recorder, interruption)
+        return result.services.notes
+
+    def _set_up_service(self, interruption: Interruption) -> None:
+        desired = self._plan.desired
+        if desired.service is None or self._active != self._results:
+            return
+        self._result.service = apply_target_plan(desired.service, self._places, interruption)
+        self._session.save_service_key(desired.service.key)
+        if desired.command and desired.command.is_install:
+            start_agent_service(self._places)
+        elif desired.command and desired.command.changed_service and desired.service.own_files:
+            restart_running_agent_service(self._places)  # a new sandbox takes effect at a start
+
+    def _remove_unused_entries(self) -> None:
+        failed = [result for result in self._results if result.failure and result.binding.order and result.is_in_use]
+        command = self._plan.desired.command
+        if failed and command:
+            self._is_start_due |= remove_unused_entries(self._observe(), command.migration, failed)
+
+    def _start_agent(self) -> None:
+        """Have the agent verify and report the changes after the sites' transaction, and start its service."""
+        if self._is_start_due and self._places.config.exists():
+            self._result.agent_problems = self._host.run_agent_once().problems
+            start_agent_service(self._places)
+
+    def _add_route(self, interruption: Interruption) -> None:
+        """Route the names whose challenges may reach the server in another way, such as a moved site's old host."""
+        results = [result for result in self._active if list_names_to_route(result.plan)]
+        route = plan_route_addition(self._observe(), [result.plan for result in results])
+        self._result.route = route
+        if route is None or route.obstacle:
+            return
+        for result in results:
+            result.record = replace(result.record, needs_route=True, route_listener=get_web_server_name(route.server))
+        self._save_bindings()
+        try:
+            change = add_route_if_working(self._host, route.server, route.names, interruption)
+        except Conflict as error:
+            self._result.route = attrs.evolve(route, failure=str(error))
+            self._output([f"\nThe challenge route was not added: {error}"])
+        else:
+            self._result.route = attrs.evolve(route, change=change)
+            self._output(warning for warning in change.warnings if warning not in self._planned_route_warnings)
+
+    def _run_step(self, step: _Step, results: Sequence[BindingResult]) -> None:
+        """Run a step for all bindings at once, and after a failure for each binding alone. Raises Interrupted."""
+        with defer_interruption() as interruption:
+            try:
+                self._output(step(results, interruption))
+                interruption.check()
+            except (AcmeManagerError, OSError) as error:
+                if interruption.was_requested:
+                    raise Interrupted(str(error)) from None
+                reason = str(error)
+            else:
+                return
+        if len(results) == 1:
+            results[0].failure = reason
+            return
+        self._output([reason, "Repeating this step for each certificate alone..."])
+        for result in results:
+            if not result.failure:
+                self._run_step(step, [result])
+
+
+def _start_result(item: BindingPlan) -> BindingResult:
+    order = item.binding.order
+    names = tuple(item.binding.enrollment.names)
+    record = RecordedBinding(names=names, migration_key=order.selection.key if order else "")
+    return BindingResult(plan=item, record=record, failure=str(item.refusal or ""))
+
+
+def _has_site_stage(result: BindingResult) -> bool:
+    """Return True for a binding with a web server, and for the files that a user has asked for as for a web server."""
+    switches = result.plan.switches
+    return any(switch.server for switch in switches) or bool(switches and result.binding.order is None)

@@ -1,0 +1,78 @@
+"""What applying a plan needs besides the plan, and what it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import attrs
+
+from acme_manager.agent.setup.desired.model import Binding
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.journal.changes import RecordedBinding
+from acme_manager.agent.setup.plan.bindings import BindingPlan
+from acme_manager.agent.setup.plan.routes import RouteAddition
+from acme_manager.agent.setup.targets.model import TargetResult
+from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.domain.certificates.certificate import Certificate
+
+Output = Callable[[Iterable[str]], None]
+"""Shows lines to the user at once, so that a later error doesn't lose them."""
+
+
+class ServerSession:
+    """The requests with which a command gets its certificates. Methods raise AcmeManagerError and OSError."""
+
+    def __init__(self, host: HostEnroller) -> None:
+        self.host = host
+
+    def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
+        """Order the certificates, and return the bindings with the state of their orders."""
+        return bindings
+
+    def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
+        """Get access to the certificates. Return the bindings with what the host has learned."""
+        return bindings
+
+    def save_service_key(self, key: str) -> None:
+        """Remember the service that the command has saved, so that a retry changes that service."""
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class BindingResult:
+    """What has become of one binding so far."""
+
+    plan: BindingPlan
+    record: RecordedBinding
+    failure: str = ""
+    is_in_use: bool = True  # False: the binding has failed, and nothing reads its files
+    certificate: Certificate | None = None  # as the server has it
+    confirmed: Mapping[NameOutcome, str] | None = None  # as in `ComparisonResult`; None: the sites are not switched
+    services: TargetResult | None = None  # of the other users of a migrated certificate
+
+    @property
+    def binding(self) -> Binding:
+        """The binding, with the state of its order."""
+        return self.plan.binding
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the binding has neither failed nor left a service to the user."""
+        return not self.failure and (self.services is None or self.services.is_complete)
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class HostResult:
+    """The result of applying a plan."""
+
+    bindings: Sequence[BindingResult] = ()
+    service: TargetResult | None = None
+    route: RouteAddition | None = None
+    agent_problems: Sequence[str] = ()  # from the agent's last run
+    port_80_competitors: Sequence[ClientCertificate] = ()  # for which the relay has given up port 80
+    are_restored_services_verified: bool = True  # those whose change an undo has reverted
+
+    @property
+    def failure(self) -> str:
+        """Why the first failed binding has failed; empty if none has."""
+        return next((result.failure for result in self.bindings if result.failure), "")

@@ -1,0 +1,152 @@
+"""The one sequence of all setup commands.
+
+The stages are fixed: routes, orders, files, sites and services, restorations, the agent's files, and then whatever
+follows from the new state. A stage without work does nothing, and each stage can be repeated after a kill.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.apply.agent_files import AccessRelease, write_agent_files
+from acme_manager.agent.setup.apply.deployment import Deployment
+from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.routes import remove_routes, restore_route
+from acme_manager.agent.setup.apply.services import verify_restored_services
+from acme_manager.agent.setup.apply.sites import restore_sites
+from acme_manager.agent.setup.challenges.relay_service import RelaySocket, disable_relay
+from acme_manager.agent.setup.desired.model import DesiredState
+from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals
+from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.migration.undo import undo_migrations
+from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
+from acme_manager.agent.setup.plan.renewals import RenewalsPlan
+from acme_manager.agent.setup.service_permissions import read_service_permissions
+from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
+from acme_manager.common.errors import AcmeManagerError
+
+
+def apply_plan(facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None = None) -> HostResult:
+    """Apply a plan without refusals, while holding the journal's lock. Raises AcmeManagerError and OSError.
+
+    `facts` are those of the plan. Bindings and a service need a `session`.
+    """
+    return _PlanRunner(facts, plan, output, session).run()
+
+
+def list_recorded_files(places: AgentInstallation, desired: DesiredState) -> Sequence[Path]:
+    """Return the agent's files that a command may change, and that its undo reverts."""
+    paths = list(desired.agent_files)
+    if desired.bindings or desired.service:
+        paths.append(places.config)
+    if desired.command and not desired.command.description:  # only install commands and migrations enroll the host
+        paths += [places.token, places.defaults]
+    if desired.service:
+        paths += desired.service.own_files
+    return [path.absolute() for path in dict.fromkeys(paths)]
+
+
+class _PlanRunner:
+    """One run of `apply_plan`."""
+
+    def __init__(self, facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None) -> None:
+        self._facts = facts
+        self._places = facts.places
+        self._plan = plan
+        self._desired = plan.desired
+        self._output = output
+        self._session = session
+        self._journal = Journal(facts.places)
+        command = plan.desired.command
+        self._recorder = CommandRecorder(self._journal, self._complete_metadata(command)) if command else None
+        self._result = HostResult()
+
+    def run(self) -> HostResult:
+        access = AccessRelease.prepare(self._facts, self._plan.retirement)  # before the token is deleted
+        with self._recorder.recording() if self._recorder else nullcontext():
+            self._deploy()
+            with defer_interruption() as interruption:
+                self._output(restore_sites(self._facts, self._plan, self._recorder, interruption))
+                self._change_renewals(self._plan.renewals)
+                self._output(write_agent_files(self._facts, self._plan))
+                self._apply_consequences(interruption)
+                self._output(undo_migrations(self._facts, self._desired.undone))
+                self._output(access.release())  # last, as the server finds a migration's certificates by their grants
+                self._journal.delete_changes(self._desired.undone)
+        self._verify()
+        return self._result
+
+    def _complete_metadata(self, command: ChangeMetadata) -> ChangeMetadata:
+        """Add the files that the plan may change, and their state before the change."""
+        config = self._facts.config
+        return replace(
+            command,
+            own=[str(path) for path in list_recorded_files(self._places, self._desired)],
+            was_enabled=is_agent_service_enabled(self._places),
+            permissions=read_service_permissions(config) if config and self._session else {},
+            renewal_files=list_renewal_files(self._desired.superseded),
+        )
+
+    def _deploy(self) -> None:
+        if not (self._session and self._recorder):
+            return
+        try:
+            self._result = Deployment(self._facts, self._plan, self._session, self._recorder, self._output).run()
+        except BaseException:
+            self._yield_port_80()
+            raise
+
+    def _yield_port_80(self) -> None:
+        """Keep an interrupted migration from blocking the renewals of the client that it has not replaced yet."""
+        with suppress(AcmeManagerError, OSError):  # the user needs the first error
+            facts = HostFacts(self._places)
+            if RelaySocket.PUBLIC in plan_host(facts, DesiredState()).routes.closed_sockets:
+                disable_relay(self._places, RelaySocket.PUBLIC)
+
+    def _apply_consequences(self, interruption: Interruption) -> None:
+        """Observe the host again, and make the changes that follow from what is in use now."""
+        for binding in self._plan.routes.returning:
+            self._output(restore_route(self._places, binding, interruption))
+        facts = HostFacts(self._places)
+        replaced = [*self._plan.renewals.reclaimed, *self._list_migrated_renewals()]
+        plan = plan_host(facts, DesiredState(undone=self._desired.undone, replaced_renewals=replaced))
+        self._output(plan.routes.warnings)
+        self._result.port_80_competitors = plan.routes.port_80_competitors
+        if plan.is_empty:
+            return
+        self._output(plan.renewals.stops.describe())
+        self._change_renewals(plan.renewals)
+        self._output(remove_routes(facts, plan.routes, interruption))
+
+    def _list_migrated_renewals(self) -> Sequence[ClientCertificate]:
+        orders = (result.binding.order for result in self._result.bindings if result.is_complete)
+        return [renewal for order in orders if order for renewal in order.candidate.renewals]
+
+    def _change_renewals(self, renewals: RenewalsPlan) -> None:
+        self._output(resume_renewals(renewals.resumed_files))
+        stops = renewals.stops.automatic_stops
+        if stops and self._recorder:
+            self._recorder.record_stopped_renewals(list_renewal_files(stop.certificate for stop in stops))
+        self._output([stop.apply() for stop in stops])
+
+    def _verify(self) -> None:
+        """Verify the services whose change was undone, or else have the agent report a change that had no session."""
+        if self._session or not self._places.config.exists():
+            return
+        if not self._desired.undone:
+            self._result.agent_problems = HostEnroller.for_enrolled_host(self._places).run_agent_once().problems
+        elif self._desired.agent_files:
+            keys = {record.metadata.changed_service for record in self._desired.undone}
+            facts = HostFacts(self._places)
+            self._result.are_restored_services_verified = verify_restored_services(facts, keys, self._output)

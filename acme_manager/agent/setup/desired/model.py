@@ -1,0 +1,63 @@
+"""What a command wants the host to be like. Everything that a desired state doesn't mention stays as it is."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
+from acme_manager.agent.setup.targets.model import TargetPlan
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.domain.hosts.migration import SelectedCertificate
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CertificateOrder:
+    """The order of a certificate that a person has selected in a migration, to replace the `candidate`."""
+
+    selection: SelectedCertificate
+    candidate: Candidate
+    dropped_names: Collection[str] = ()  # of all selected certificates
+    may_use_port_80: bool = False  # the person has agreed that the relay listens there
+    is_repeated: bool = False  # an earlier run has printed this certificate's result
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Binding:
+    """A certificate that the host installs, and the web servers whose sites get the certificate.
+
+    The web server None gets only the files. A binding with an `order` gets all its sites or none, and leaves nothing
+    behind if it fails. Any other binding keeps its files, so that the user can configure the remaining sites.
+    """
+
+    enrollment: HostEnrollment
+    web_servers: Sequence[WebServerDriver | None] = ()
+    replaces_exact: bool = False
+    replaces_other_key_type: bool = False
+    order: CertificateOrder | None = None
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class DesiredState:
+    """The difference between the host as it is and as it should be.
+
+    The routes, the relay, the access to keys and the renewals to resume are not part of the state, but follow from it.
+    """
+
+    command: ChangeMetadata | None = None  # for the journal; None: the change can't be undone
+    summary: Sequence[str] = ()  # what the command means, for the confirmation
+    bindings: Sequence[Binding] = ()
+    superseded: Sequence[ClientCertificate] = ()  # of other clients, which keep renewing them for an undo
+    service: TargetPlan | None = None  # a service or destination to add or change
+    agent_files: Mapping[Path, str | None] = attrs.field(factory=dict)  # None deletes a file
+    keeps_retired_files: bool = False  # otherwise the agent deletes the files of removed entries
+    identity_without_sites: str = ""  # of the entry whose web server is removed as a service
+    restored: Sequence[ChangeRecord] = ()  # whose sites get their original state, the most recent first
+    undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first
+    stopped_renewals: Sequence[ClientCertificate] = ()
+    replaced_renewals: Sequence[ClientCertificate] = ()  # are stopped only if they compete for port 80
+    force: bool = False  # accept files that lose their renewals, and sites that can't be restored

@@ -1,0 +1,71 @@
+"""The journal's records of what commands have asked the server for, which `setup --retry` continues."""
+
+from __future__ import annotations
+
+import msgspec
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.domain.hosts.migration import MigrationStatus, SelectedCertificate, SwitchOutcome, SwitchResult
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
+
+_ABANDONED_OUTCOMES = frozenset({SwitchOutcome.NOT_MIGRATED, SwitchOutcome.UNDONE})
+
+
+class InstallRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """What an unfinished install command needs in place of its used enrollment token."""
+
+    url: str
+    pinned_key: str
+    enrollment: HostEnrollment  # is stored without its API token
+    web_server: str = ""
+    replace: bool = False
+    target: str = DEFAULT_TARGET_ID
+    answers: dict[str, str] = {}  # to the target's questions, by flag
+    service_key: str = ""  # of the service or destination that the command has saved, which a retry changes
+
+
+class MigrationRequest(msgspec.Struct, kw_only=True):
+    """What this host has proposed, what a person has selected, and what the host has reported, each by its key."""
+
+    id: str
+    secret: str
+    url: str
+    node_urls: tuple[str, ...] | None = None  # as last announced, because the host may have no agent that knows them
+    pinned_key: str = ""
+    client_cert_file: str = ""
+    client_key_file: str = ""
+    owner: str = ""
+    issuer: str = ""
+    may_use_port_80: bool = False  # the proposal has said so
+    candidates: dict[str, Candidate] = {}
+    selections: dict[str, SelectedCertificate] = {}  # also for an undo that can't reach the server
+    results: dict[str, SwitchResult] = {}
+
+    def __repr__(self) -> str:
+        return f"MigrationRequest({self.id})"  # without the secret
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the server knows that all selected certificates are migrated."""
+        return bool(self.selections) and all(map(self.is_migrated, self.selections))
+
+    def is_migrated(self, key: str) -> bool:
+        """Return True if the host has reported that a certificate needs no further work."""
+        return key in self.results and self.results[key].outcome == SwitchOutcome.MIGRATED
+
+    def is_abandoned(self, key: str) -> bool:
+        """Return True if the host has reported that it does not use a certificate."""
+        return key in self.results and self.results[key].outcome in _ABANDONED_OUTCOMES
+
+    def update(self, status: MigrationStatus) -> None:
+        """Take over the selection and the state of the orders. A name that has needed a route keeps that need."""
+        self.owner = status.owner
+        self.issuer = status.issuer
+        for selection in status.certificates:
+            earlier = self.selections.get(selection.key, selection)
+            route_names = tuple(dict.fromkeys([*earlier.route_names, *selection.route_names]))
+            self.selections[selection.key] = msgspec.structs.replace(selection, route_names=route_names)
+
+
+Request = InstallRequest | MigrationRequest

@@ -1,0 +1,216 @@
+"""Reads, writes and locks the journal.
+
+Each record is a numbered folder, which has either a change with the copies of its files, or a request. Only root can
+read the journal, because the records contain tokens.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.changes import AFTER_FOLDER, JOURNAL_VERSION, ChangeMetadata, ChangeRecord
+from acme_manager.agent.setup.journal.legacy import LegacyRecords
+from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest, Request
+from acme_manager.common.errors import Conflict
+from acme_manager.common.util.files import write_text_atomically
+
+_CHANGE_FILE = "set-up.json"
+_REQUEST_FILE = "request.json"
+
+
+class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The file of a request, with one of the two kinds."""
+
+    version: int
+    install: InstallRequest | None = None
+    migration: MigrationRequest | None = None
+
+
+_Stored = TypeVar("_Stored", ChangeMetadata, _StoredRequest)
+
+
+@attrs.frozen
+class Journal:
+    """The journal of one host. Methods raise OSError, and Conflict for a record that can't be read."""
+
+    places: AgentInstallation
+
+    @property
+    def folder(self) -> Path:
+        """The folder with all records."""
+        return self.places.journal
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Keep all other commands out during the block, and complete the records of a killed command."""
+        new_parents = [parent for parent in self.folder.parents if not parent.exists()]
+        descriptor = self._lock_folder()
+        try:
+            self._repair()
+            yield
+        finally:
+            with suppress(OSError):  # only a command that has changed nothing leaves these folders empty
+                for folder in (self.folder, *new_parents):
+                    folder.rmdir()
+            os.close(descriptor)
+
+    def list_changes(self) -> Sequence[ChangeRecord]:
+        """Return the changes that can be undone, the most recent first."""
+        records = [
+            ChangeRecord(folder=file.parent, metadata=_decode(file, ChangeMetadata))
+            for file in self._list_files(_CHANGE_FILE)
+        ]
+        return list(self._legacy.complete_changes(records))
+
+    def create_folder(self) -> Path:
+        """Create the folder of the next record. The record exists once the folder has a change or a request."""
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        folder = self.folder / str(max((int(folder.name) for folder in self._list_folders()), default=0) + 1)
+        folder.mkdir()
+        return folder
+
+    def save_change(self, record: ChangeRecord) -> None:
+        """Store the description of a change."""
+        _encode(record.folder / _CHANGE_FILE, replace(record.metadata, version=JOURNAL_VERSION))
+
+    def delete_changes(self, records: Iterable[ChangeRecord]) -> None:
+        """Delete records with their copies."""
+        for record in records:
+            (record.folder / _CHANGE_FILE).unlink()  # first, so that a kill leaves no record without its copies
+            shutil.rmtree(record.folder)
+
+    def find_open_request(self) -> Request | None:
+        """Return the most recent request that is unfinished."""
+        requests = self._list_requests()
+        return next((item for item in requests if isinstance(item, InstallRequest) or not item.is_finished), None)
+
+    def find_install_request(self) -> InstallRequest | None:
+        """Return the most recent install command, if that command is unfinished."""
+        return next((request for request in self._list_requests() if isinstance(request, InstallRequest)), None)
+
+    def index_migrations(self) -> Mapping[str, MigrationRequest]:
+        """Return this host's migrations by ID."""
+        return {request.id: request for request in self._list_requests() if isinstance(request, MigrationRequest)}
+
+    def save_install_request(self, request: InstallRequest) -> None:
+        """Store an install command as the most recent request, in place of any other install command."""
+        public = replace(request, enrollment=replace(request.enrollment, token="", readable_certificates=None))
+        self._replace_request("", _StoredRequest(version=JOURNAL_VERSION, install=public))
+        self._legacy.delete_install_request()
+
+    def delete_install_request(self) -> None:
+        """Forget the unfinished install command, if there is one."""
+        self._legacy.delete_install_request()
+        self._replace_request("", None)
+
+    def save_migration(self, request: MigrationRequest) -> None:
+        """Store a migration as the most recent request."""
+        self._replace_request(request.id, _StoredRequest(version=JOURNAL_VERSION, migration=request))
+
+    def delete_migration(self, migration_id: str) -> None:
+        """Forget a migration's request."""
+        self._legacy.delete_migration(migration_id)
+        self._replace_request(migration_id, None)
+
+    @property
+    def _legacy(self) -> LegacyRecords:
+        return LegacyRecords(self.folder)
+
+    def _list_folders(self) -> Sequence[Path]:
+        """Return the folders of all records, the most recent first."""
+        folders = (folder for folder in self.folder.glob("*") if folder.name.isdecimal())
+        return sorted(folders, key=lambda folder: int(folder.name), reverse=True)
+
+    def _list_files(self, name: str) -> Sequence[Path]:
+        return [folder / name for folder in self._list_folders() if (folder / name).exists()]
+
+    def _list_stored_requests(self) -> Iterator[tuple[Path, Request]]:
+        for file in self._list_files(_REQUEST_FILE):
+            stored = _decode(file, _StoredRequest)
+            request = stored.install or stored.migration
+            if request:
+                yield file.parent, request
+
+    def _list_requests(self) -> Iterable[Request]:
+        """Return the newest version of each request, the most recently continued first."""
+        newest: dict[str, Request] = {}
+        for request in (*(request for _, request in self._list_stored_requests()), *self._legacy.list_requests()):
+            newest.setdefault(_get_migration_id(request), request)
+        return newest.values()
+
+    def _replace_request(self, migration_id: str, new: _StoredRequest | None) -> None:
+        outdated = [
+            folder for folder, request in self._list_stored_requests() if _get_migration_id(request) == migration_id
+        ]
+        if new:
+            _encode(self.create_folder() / _REQUEST_FILE, new)
+        for folder in reversed(outdated):
+            shutil.rmtree(folder)
+
+    def _lock_folder(self) -> int:
+        """Return the locked folder's descriptor. The previous holder of the lock may delete an empty folder."""
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = os.open(self.folder, os.O_RDONLY)
+        try:
+            os.fchmod(descriptor, 0o700)  # the install script creates the folder too
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_current = os.path.samestat(os.fstat(descriptor), self.folder.stat())
+        except (BlockingIOError, FileNotFoundError):
+            is_current = False
+        if not is_current:
+            os.close(descriptor)
+            raise Conflict("another command is changing this host's setup: wait for that command, or stop it")
+        return descriptor
+
+    def _repair(self) -> None:
+        """Delete the folders that a kill has left without a record, and add the missing copies of the agent's files."""
+        for folder in self._list_folders():
+            if not any((folder / name).exists() for name in (_CHANGE_FILE, _REQUEST_FILE)):
+                shutil.rmtree(folder)
+        for record in self.list_changes():
+            if not (record.is_complete or record.metadata.edited):
+                copy_existing_files(record.metadata.own, record.folder / AFTER_FOLDER)
+
+
+def copy_existing_files(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
+    """Create a folder with copies of the files that exist, in one step, and return their contents. Raises OSError."""
+    contents = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
+    incomplete = folder.with_suffix(".incomplete")
+    shutil.rmtree(incomplete, ignore_errors=True)
+    incomplete.mkdir()
+    for path in contents:
+        copy = incomplete / path.relative_to("/")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, copy)  # with its mode
+    incomplete.rename(folder)
+    return contents
+
+
+def _get_migration_id(request: Request) -> str:
+    """Return the ID of a migration. The ID is empty for an install command, of which the journal has only one."""
+    return request.id if isinstance(request, MigrationRequest) else ""
+
+
+def _encode(file: Path, stored: ChangeMetadata | _StoredRequest) -> None:
+    write_text_atomically(file, msgspec.json.encode(stored).decode())
+
+
+def _decode(file: Path, stored_type: type[_Stored]) -> _Stored:
+    try:
+        stored = msgspec.json.decode(file.read_bytes(), type=stored_type)
+    except msgspec.DecodeError as error:
+        raise Conflict(f"{file} is damaged ({error}): restore the file, or delete its folder") from None
+    if stored.version > JOURNAL_VERSION:
+        raise Conflict(f"a newer release of the agent has written {file}: upgrade the agent")
+    return stored

@@ -1,0 +1,177 @@
+"""The requests of a migration, from its proposal to its orders, and its desired state."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.apply.model import ServerSession
+from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
+from acme_manager.agent.setup.inventory.host import take_inventory
+from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.migration.client import MigrationClient
+from acme_manager.agent.setup.migration.proposal import (
+    accept_given_names,
+    build_proposal,
+    choose_candidates,
+    describe_unused_certificates,
+)
+from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import HostProposal, MigrationStatus, SelectedCertificate
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Draft:
+    """A proposal that is not submitted yet, its `candidates` by key, and the server's answer to the draft."""
+
+    proposal: HostProposal
+    candidates: dict[str, Candidate]
+    status: MigrationStatus
+    may_use_port_80: bool
+
+    @property
+    def has_consequences(self) -> bool:
+        """Whether the migration may take port 80 or stop a renewal."""
+        return self.may_use_port_80 or any(certificate.stops for certificate in self.proposal.certificates)
+
+
+class MigrationSession(ServerSession):
+    """One run of a migration. Methods raise AcmeManagerError and OSError."""
+
+    def __init__(self, places: AgentInstallation, request: MigrationRequest, tls: AgentFlags) -> None:
+        if tls.client_cert_file or tls.client_key_file:
+            request = replace(request, client_cert_file=tls.client_cert_file, client_key_file=tls.client_key_file)
+        self.request = request
+        self.client = MigrationClient.create(places, request)
+        super().__init__(self.client.host)
+        self._journal = Journal(places)
+        self._readable: Sequence[Certificate] | None = None
+
+    @classmethod
+    def start(cls, places: AgentInstallation, url: str, enrollment_token: str, tls: AgentFlags) -> MigrationSession:
+        """Return the session of an install command, which continues the migration of an earlier run."""
+        migration_id = InvitationCode.parse(enrollment_token).host_id
+        new = MigrationRequest(id=migration_id, secret=secrets.token_urlsafe(32), url=url)
+        request = Journal(places).index_migrations().get(migration_id, new)
+        return cls(places, replace(request, url=url, pinned_key=tls.tls_pinned_key), tls)
+
+    def find_status(self, *, is_retry: bool) -> MigrationStatus | None:
+        """Return the state of the submitted proposal; None if the host has yet to submit one."""
+        status = self.client.find_status() if self.request.candidates else None
+        if status is None and (is_retry or self.request.selections):
+            raise Conflict("the server has no proposal from this host, or it has expired: run a new install command")
+        return status
+
+    def prepare_draft(self, enrollment_token: str) -> Draft:
+        """Take the host's inventory, and have the server examine the proposal."""
+        places = self.host.places
+        request = self.request
+        preview = self.client.preview(enrollment_token)
+        inventory = take_inventory(places)
+        request.candidates = choose_candidates(inventory, preview.given_names)
+        if not request.candidates:
+            message = "this host has no site or certificate to migrate: add a site, and run the same command again"
+            raise Conflict("\n".join([message, *describe_unused_certificates(inventory), *inventory.problems]))
+        request.may_use_port_80 = HostFacts(places).http_server is None
+        proposed = request.candidates
+        if preview.given_names:
+            proposed = {key: accept_given_names(proposed[key]) for key in self._list_expected_keys(preview)}
+        proposal = build_proposal(proposed, inventory, uses_port_80=request.may_use_port_80)
+        status = self.client.preview(enrollment_token, proposal)
+        return Draft(proposal=proposal, candidates=proposed, status=status, may_use_port_80=request.may_use_port_80)
+
+    def submit(self, enrollment_token: str, draft: Draft) -> MigrationStatus:
+        """Submit the proposal, which uses up the enrollment token."""
+        self.save()
+        return self.client.propose(enrollment_token, draft.proposal)
+
+    def save(self) -> None:
+        """Store the migration as the most recent request."""
+        self._journal.save_migration(self.request)
+
+    def forget(self) -> None:
+        """Forget a migration in which nothing was selected."""
+        self._journal.delete_migration(self.request.id)
+
+    def expect_default_selection(self, status: MigrationStatus) -> MigrationStatus:
+        """Return the status as if a person had confirmed the default selection, unless a person has decided."""
+        expected = tuple(
+            SelectedCertificate(key=key, names=tuple(self.request.candidates[key].names))
+            for key in self._list_expected_keys(status)
+        )
+        return replace(status, certificates=status.certificates or expected)
+
+    def build_desired_state(self, status: MigrationStatus) -> DesiredState:
+        """Return the state with a binding for each selected certificate that is not migrated yet."""
+        request = self.request
+        request.update(status)
+        bindings = [self._build_binding(key) for key in request.selections if not request.is_migrated(key)]
+        renewals = [renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals]
+        command = ChangeMetadata(name=bindings[0].enrollment.title if bindings else "", migration=request.id)
+        return DesiredState(command=command, bindings=bindings, superseded=renewals)
+
+    def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
+        """Order the certificates, and return the bindings with the state of their orders."""
+        keys = _list_keys(bindings)
+        self.request.update(self.client.order(keys))
+        self.save()
+        return [self._build_binding(key) for key in keys]
+
+    def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
+        """Get the API token, and return the bindings with the certificates that the token can read."""
+        self.host.save_connection_settings(self.client.fetch_token())
+        self._readable = self.host.list_readable_certificates()
+        return [self._build_binding(key) for key in _list_keys(bindings)]
+
+    def _list_expected_keys(self, status: MigrationStatus) -> Sequence[str]:
+        """Return the candidates for the names that were given in advance, or else the default selection."""
+        candidates = self.request.candidates.items()
+        if not status.given_names:
+            unselected = status.unselected_reasons
+            return [key for key, candidate in candidates if candidate.reason is None and key not in unselected]
+        return [key for key, candidate in candidates if any(map(set(candidate.names).issuperset, status.given_names))]
+
+    def _build_binding(self, key: str) -> Binding:
+        """Return what the certificate's own install command would grant. Until the order, with a placeholder entry."""
+        request = self.request
+        selection = request.selections[key]
+        candidate = request.candidates[key]
+        placeholder = {"issuer": request.issuer, "domain": selection.names[0], "name": f"new-certificate-{key}"}
+        enrollment = HostEnrollment(
+            owner=request.owner,
+            names=selection.names,
+            entry=selection.entry or placeholder,
+            token="",
+            key_type=selection.key_type or candidate.key_type,
+            uid=selection.uid,
+            readable_certificates=self._readable,
+            needs_route=selection.needs_route,
+        )
+        dropped_names = {name for other_key in request.selections for name in request.candidates[other_key].names}
+        dropped_names -= {name for other in request.selections.values() for name in other.names}
+        order = CertificateOrder(
+            selection=selection,
+            candidate=candidate,
+            dropped_names=dropped_names,
+            may_use_port_80=request.may_use_port_80,
+            is_repeated=key in request.results,
+        )
+        web_servers = [WEB_SERVERS[name] for name in candidate.web_servers]
+        return Binding(enrollment=enrollment, web_servers=web_servers or [None], order=order)
+
+
+def _list_keys(bindings: Sequence[Binding]) -> Sequence[str]:
+    return [binding.order.selection.key for binding in bindings if binding.order]

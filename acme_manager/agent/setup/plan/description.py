@@ -1,0 +1,100 @@
+"""Describes a plan, for the confirmation and for `--dry-run`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM
+from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
+from acme_manager.agent.setup.plan.bindings import BindingsPlan
+from acme_manager.agent.setup.plan.planner import HostPlan
+from acme_manager.agent.setup.plan.renewals import RenewalsPlan
+from acme_manager.agent.setup.plan.restoration import Restoration
+from acme_manager.agent.setup.plan.routes import RouteAddition, RoutesPlan
+from acme_manager.agent.setup.sites.name_results import list_name_results
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, merge_edits
+from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+
+def describe_plan(plan: HostPlan) -> Iterator[str]:
+    """Yield the changes, the manual steps and the warnings of a plan."""
+    yield from plan.desired.summary
+    yield from _describe_bindings(plan.bindings)
+    if plan.desired.service:
+        yield from plan.desired.service.summary
+    yield from _describe_restoration(plan.restoration)
+    yield from _describe_routes(plan.routes)
+    yield from _describe_renewals(plan.renewals)
+    yield from plan.retirement.warnings
+
+
+def describe_edits(edits: Sequence[ConfigFileEdit]) -> Sequence[str]:
+    """Return the diff of each planned file edit."""
+    return [f"\n{edit.path}\n{edit.diff}" for edit in edits]
+
+
+def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
+    for server in WEB_SERVERS.values():
+        switches = [switch for switch in plan.switches if switch.server is server and switch.change.edits]
+        if switches:
+            names = format_truncated_name_list([switch.certificate.names[0] for switch in switches])
+            yield f"\n{server.kind.name} needs these changes to serve {names}:"
+            yield from describe_edits(merge_edits(edit for switch in switches for edit in switch.change.edits))
+    for note in dict.fromkeys(note for switch in plan.switches for note in switch.notes):
+        yield f"\n{note}"
+    switches = [switch for item in plan.items if item.binding.order is None for switch in item.switches]
+    results = [result for switch in switches for result in list_name_results(switch, confirmed={})]
+    reasons = [f"{result.name}: {result.reason}" for result in results if result.reason]
+    if reasons:
+        yield "\n  - ".join(["\nFor these names, you get the files and the lines to add yourself:", *reasons])
+
+
+def _describe_restoration(restoration: Restoration) -> Iterator[str]:
+    yield from describe_edits(restoration.edits)
+    yield from (f"\n{warning}" for change in restoration.changes.values() for warning in change.warnings)
+    if restoration.names_without_https:
+        yield f"\nHTTPS will no longer work for {format_truncated_name_list(restoration.names_without_https)}."
+    if restoration.skipped_sites:
+        yield "\n  ".join(["\nWarning: these sites stay as they are:", *restoration.skipped_sites])
+    if restoration.rejections:
+        yield "\n  - ".join(["\nClients will reject these sites after the undo:", *restoration.rejections])
+
+
+def _describe_routes(routes: RoutesPlan) -> Iterator[str]:
+    if routes.addition:
+        yield from _describe_route_addition(routes.addition)
+    for binding in routes.returning:
+        yield f"\nThe challenge route for {binding.identity} is restored."
+    if routes.removals:
+        yield (
+            f"\nThe challenge route for {format_truncated_name_list(sorted(routes.released_names))} is removed. "
+            "The server can then renew a certificate for these names only through another host."
+        )
+        yield from describe_edits([edit for change in routes.removals.values() for edit in change.edits])
+    for socket in routes.closed_sockets:
+        yield f"\nThe agent's relay stops listening: {socket.value} is disabled."
+    yield from routes.warnings
+
+
+def _describe_route_addition(route: RouteAddition) -> Iterator[str]:
+    if route.change.edits:
+        yield f"\nFor renewals, {route.server.kind.name} needs this route for HTTP-01 challenges:"
+        yield from describe_edits(route.change.edits)
+    if not route.obstacle:
+        yield f"\nThe agent's relay will listen on {RELAY_UPSTREAM}, and fetch challenge responses from the server."
+    names_by_reason = defaultdict(list)
+    for name in route.missing_names:
+        names_by_reason[route.obstacle or route.change.left_out[name]].append(name)
+    for reason, names in names_by_reason.items():
+        yield f"\nNo challenge route is added for {format_truncated_name_list(names)}: {reason}."
+    yield from (f"\n{warning}" for warning in route.change.warnings)
+
+
+def _describe_renewals(renewals: RenewalsPlan) -> Iterator[str]:
+    yield from renewals.stops.describe()
+    for file in renewals.resumed_files:
+        yield f"certbot will renew its certificate {Path(file).stem} again."
+    yield from describe_manual_resumption(renewals.needed_files)

@@ -1,0 +1,80 @@
+"""Decides which renewals of other ACME clients stop, and which resume.
+
+A renewal stops on request, or if it competes for port 80. A renewal that a command has stopped resumes with that
+command's undo, or when a service reads the old files again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import attrs
+
+from acme_manager.agent.setup.challenges.relay_service import RelaySocket
+from acme_manager.agent.setup.desired.model import DesiredState
+from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
+from acme_manager.agent.setup.old_clients import StopPlan
+from acme_manager.domain.certificates.wildcards import is_name_covered
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class RenewalsPlan:
+    """The changes to the renewals of other clients. Files are those of `list_renewal_files`."""
+
+    stops: StopPlan
+    needed_files: Sequence[str] = ()  # of the old certificates that the restored sites get back
+    resumed_files: Sequence[str] = ()  # that certbot renews again
+    reclaimed: Sequence[ClientCertificate] = ()  # that the entries of an undone removal replace again
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no renewal stops or resumes."""
+        return not (self.stops.stops or self.resumed_files)
+
+    def list_port_80_competitors(self, facts: HostFacts) -> Sequence[ClientCertificate]:
+        """Return the certificates whose renewal needs port 80 after this plan."""
+        stopped_files = {stop.certificate.file for stop in self.stops.automatic_stops}
+        return [
+            certificate
+            for certificate in facts.client_certificates
+            if certificate.needs_port_80
+            and certificate.file not in stopped_files
+            and (certificate.is_renewed or certificate.renewal_file in self.resumed_files)
+        ]
+
+
+def plan_renewals(
+    facts: HostFacts, desired: DesiredState, remaining: Sequence[ChangeRecord], returning: Collection[str]
+) -> RenewalsPlan:
+    """Plan the renewals. The `remaining` changes stay in the journal, and the `returning` entries come back."""
+    competing = [certificate for certificate in desired.replaced_renewals if certificate.needs_port_80]
+    if competing and not (facts.http_server or RelaySocket.PUBLIC in facts.relay_sockets):
+        competing = []
+    stopped_files = {file for record in remaining for file in record.metadata.stopped_renewal_files}
+    needed_files = sorted({file for record in desired.restored for file in record.metadata.renewal_files})
+    resumed_files = {*filter(facts.is_renewal_stopped, needed_files), *_list_read_files(facts, desired, stopped_files)}
+    names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
+    replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
+    return RenewalsPlan(
+        stops=facts.examine_stops([*desired.stopped_renewals, *competing]),
+        needed_files=needed_files,
+        resumed_files=sorted(resumed_files),
+        reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
+    )
+
+
+def _list_read_files(facts: HostFacts, desired: DesiredState, stopped_files: Collection[str]) -> Sequence[str]:
+    """Return the stopped renewals whose files a service reads, unless this command replaces their certificate."""
+    still_stopped = set(filter(facts.is_renewal_stopped, stopped_files))
+    if not still_stopped or facts.config is None:
+        return []
+    new_names = [name for binding in desired.bindings for name in binding.enrollment.names]
+    return [
+        certificate.renewal_file
+        for certificate in facts.client_certificates
+        if certificate.renewal_file in still_stopped
+        and not any(is_name_covered(new_names, name) for name in certificate.names)
+        and facts.find_readers(certificate).may_be_in_use
+    ]
