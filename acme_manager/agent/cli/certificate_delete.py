@@ -11,7 +11,7 @@ import trio
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.run.runner import AgentRunner
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.survey import HostSurvey
 
 _HOST_ROOT = Path("/")

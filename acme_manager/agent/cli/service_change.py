@@ -20,21 +20,21 @@ from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.install import build_state_with_changed_service, plan_target
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.requests import EnrolledEntry, HostEnrollment
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.install_session import InstallSession, follow_service_change
-from acme_manager.agent.setup.inventory.observer import HostFacts
-from acme_manager.agent.setup.journal.requests import InstallRequest
-from acme_manager.agent.setup.new_host import EnrolledEntry, HostEnrollment
-from acme_manager.agent.setup.plan.planner import plan_host
-from acme_manager.agent.setup.service_lookup import (
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_lookup import (
     describe_next_verification,
     find_service,
     get_service_key,
 )
+from acme_manager.agent.setup.journal.requests import InstallRequest
+from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK, TargetDialogue, describe_setting
 from acme_manager.agent.setup.targets.local_existing import derive_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest

@@ -17,8 +17,8 @@ from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.config_file.outdated_hooks import describe_outdated_hook
 from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES, list_export_file_names
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.service_lookup import find_service, index_services
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_lookup import find_service, index_services
 from acme_manager.agent.setup.targets.remote.existing import (
     derive_remote_target,
     list_delivered_entries,

@@ -17,8 +17,8 @@ from acme_manager.agent.cli.service_flags import (
 from acme_manager.agent.cli.service_list import list_services
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.cli.setup_dialogue import lock_setup
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import require_root_agent
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import require_root_agent
 from acme_manager.common.cli.commands import ParsedCommandLine
 from acme_manager.common.cli.goflags import (
     exit_with_usage_error,

@@ -11,12 +11,12 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_plan,
     print_port_80_conflict,
 )
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.removal import build_state_without_service
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_lookup import describe_unused_certificates
 from acme_manager.agent.setup.plan.planner import plan_host
-from acme_manager.agent.setup.service_lookup import describe_unused_certificates
 from acme_manager.common.cli.prompts import SettingPrompter
 
 

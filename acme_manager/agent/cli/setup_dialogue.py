@@ -8,8 +8,8 @@ from pathlib import Path
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import HostResult
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.results import describe_port_80_conflict
 from acme_manager.agent.setup.plan.description import describe_plan

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import CERT_FLAG, KEY_FLAG
+from acme_manager.agent.setup.installation.agent_files import CERT_FLAG, KEY_FLAG
 from acme_manager.agent.setup.targets.dialogue import declare_question_flags
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.config.flag_types import flag, flag_group

@@ -17,12 +17,12 @@ from acme_manager.agent.cli.setup_migration import migrate_host
 from acme_manager.agent.cli.setup_old_clients import stop_old_clients
 from acme_manager.agent.cli.setup_option_copies import copy_tls_options
 from acme_manager.agent.cli.setup_undo import undo_setups
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.install_session import InstallSession
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS

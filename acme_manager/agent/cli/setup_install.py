@@ -30,8 +30,8 @@ from acme_manager.agent.cli.setup_web_server import (
 from acme_manager.agent.setup.apply.model import HostResult
 from acme_manager.agent.setup.apply.runner import apply_plan, list_recorded_files
 from acme_manager.agent.setup.desired.install import build_state_with_service, plan_target
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.install_session import InstallSession
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.renewal_check import RenewalOutlook, predict_renewal

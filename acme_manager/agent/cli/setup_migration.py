@@ -18,11 +18,11 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_plan,
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import HostResult
 from acme_manager.agent.setup.apply.runner import apply_plan
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.migration.proposal import describe_overridden_reasons, describe_proposal

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from acme_manager.agent.cli.setup_dialogue import EXIT_NOT_SERVED, NOTHING_CHANGED, confirm, print_lines, print_plan
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.old_clients import build_state_without_old_renewals
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.common.cli.prompts import SettingPrompter

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from acme_manager.agent.cli.setup_dialogue import EXIT_NOT_SERVED, NOTHING_CHANGED, confirm, print_lines
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.plan.description import describe_edits
 from acme_manager.agent.setup.sites.tls_options import apply_tls_option_copies, plan_tls_option_copies
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS

@@ -14,14 +14,17 @@ from acme_manager.agent.cli.setup_dialogue import (
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.config.model import AgentConfig
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.undo import UNDO_ALL_COMMAND, Undo
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.agent.setup.installation.package import uninstall_agent_package
+from acme_manager.agent.setup.installation.service_lookup import (
+    describe_abandoned_destination,
+    describe_abandoned_files,
+)
 from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
-from acme_manager.agent.setup.package import uninstall_agent_package
 from acme_manager.agent.setup.plan.planner import plan_host
-from acme_manager.agent.setup.service_lookup import describe_abandoned_destination, describe_abandoned_files
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.common.cli.prompts import SettingPrompter
 

@@ -9,10 +9,10 @@ from textwrap import indent
 from msgspec.structs import replace
 
 from acme_manager.agent.cli.setup_dialogue import RETRY_COMMAND
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.desired.install import build_state_with_sites
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.install_session import InstallSession
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sites.name_results import list_name_results, list_unserved_names
 from acme_manager.agent.setup.sites.old_file_lines import describe_old_file_lines

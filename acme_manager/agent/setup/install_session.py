@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.desired.model import Binding
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.requests import InstallRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.server_address import ServerAddressChange, plan_server_address_change

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import (

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import ServerAddress
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import ServerAddress
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.portable.server_url import API_PATH
 

@@ -11,11 +11,11 @@ import trio
 
 from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges import apache, route_check, routes
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.sites.facts import read_originals, read_site_facts
+from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
 from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.web_config.files import ConfigFiles

@@ -38,11 +38,11 @@ ENABLE_RELAY = """
 import subprocess
 from pathlib import Path
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import *
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import find_http_web_server, plan_routes
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.transaction.apply import Interruption, TrustStore, WebServerTransaction
 
 places = AgentInstallation(Path("/"))

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.agent.host.listeners import find_tcp_listeners
-from acme_manager.agent.setup import new_host
+from acme_manager.agent.setup.enrollment import requests as new_host
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.coverage import select_unserved_names
 from acme_manager.agent.verification.evidence import CertificateEvidence

@@ -11,8 +11,8 @@ import pytest
 import yaml
 from cryptography import x509
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.state import local_deployments
 from acme_manager.agent.verification import service_results, verifier
 from acme_manager.common.tls_probe import sampling

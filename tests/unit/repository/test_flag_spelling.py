@@ -17,7 +17,7 @@ SINGLE_DASH_WORD = re.compile(r"""(?<![^\s"'`(\[=|>])-([a-z]\w*(?:[.-]\w+)*)""")
 OTHER_PROGRAMS_COMMAND = re.compile(r"\b(?:openssl|keytool|terraform|vault secrets|find /)[^`|]*")
 # Flags that these files accept, or write for a released program or an existing filter to read.
 SINGLE_DASH_FLAGS_BY_FILE = {
-    "acme_manager/agent/setup/reload_hooks.py": {"reload"},
+    "acme_manager/agent/setup/sites/reload_hooks.py": {"reload"},
     "acme_manager/common/cli/commands.py": {"help"},
     "acme_manager/common/cli/goflags.py": {"help", "help-all"},
     "acme_manager/common/cli/start.py": {"health", "version"},

@@ -11,13 +11,13 @@ from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.agent.setup.installation.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.retirement import Retirement
-from acme_manager.agent.setup.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.remote.moves import follow_moved_destinations
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit

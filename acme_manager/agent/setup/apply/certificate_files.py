@@ -9,8 +9,8 @@ import attrs
 
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
-from acme_manager.agent.setup.enrolled_entry import EnrolledEntry
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate

@@ -11,7 +11,6 @@ from contextlib import ExitStack, suppress
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_service import restart_running_agent_service, start_agent_service
 from acme_manager.agent.setup.apply.certificate_files import (
     find_server_certificate,
     install_certificate_files,
@@ -29,11 +28,12 @@ from acme_manager.agent.setup.apply.routes import add_route_if_working
 from acme_manager.agent.setup.apply.services import apply_target_plan
 from acme_manager.agent.setup.apply.sites import switch_sites
 from acme_manager.agent.setup.desired.model import Binding
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.enrollment.requests import record_left_out_names
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_service import restart_running_agent_service, start_agent_service
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files
 from acme_manager.agent.setup.journal.changes import RecordedBinding
 from acme_manager.agent.setup.journal.recording import CommandRecorder
-from acme_manager.agent.setup.new_host import record_left_out_names
 from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.routes import list_names_to_route, plan_route_addition

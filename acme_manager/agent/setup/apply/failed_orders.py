@@ -8,8 +8,8 @@ from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.agent_files import forget_removed_entry
 from acme_manager.agent.setup.apply.model import BindingResult
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.journal.changes import index_migration_bindings
 from acme_manager.common.config.writing import write_config_file_atomically
 

@@ -8,13 +8,13 @@ from itertools import count
 
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.setup.apply.services import apply_target_plan
-from acme_manager.agent.setup.enrolled_entry import choose_entry
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enrolled_entry import choose_entry
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.requests import HostEnrollment
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser
 from acme_manager.agent.setup.journal.recording import CommandRecorder
-from acme_manager.agent.setup.new_host import HostEnrollment
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
 from acme_manager.agent.setup.targets.mail import MAIL_TARGET_ID

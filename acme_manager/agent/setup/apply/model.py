@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import attrs
 
 from acme_manager.agent.setup.desired.model import Binding
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import RecordedBinding
 from acme_manager.agent.setup.plan.bindings import BindingPlan

@@ -11,8 +11,8 @@ from acme_manager.agent.setup.apply.routes import adding_route
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, enable_relay
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import format_manual_route
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import (
     RelaySocket,
     disable_relay,
@@ -17,8 +16,9 @@ from acme_manager.agent.setup.challenges.relay_service import (
 )
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import has_route, plan_routes
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding
 from acme_manager.agent.setup.plan.routes import RoutesPlan, describe_failed_removal
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction

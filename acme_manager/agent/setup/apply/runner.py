@@ -12,27 +12,27 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.apply.agent_files import AccessRelease, write_agent_files
 from acme_manager.agent.setup.apply.deployment import Deployment
+from acme_manager.agent.setup.apply.migration_undo import undo_migrations
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
 from acme_manager.agent.setup.apply.routes import remove_routes, restore_route
 from acme_manager.agent.setup.apply.services import verify_restored_services
 from acme_manager.agent.setup.apply.sites import restore_sites
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, disable_relay
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.installation.service_permissions import read_service_permissions
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration.undo import undo_migrations
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
-from acme_manager.agent.setup.service_permissions import read_service_permissions
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError
 

@@ -9,11 +9,14 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.config.services import list_local_services
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import Output
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.inventory.observer import HostFacts
-from acme_manager.agent.setup.service_lookup import describe_next_verification, describe_unused_certificates
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_lookup import (
+    describe_next_verification,
+    describe_unused_certificates,
+)
 from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_and_verify
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetResult
 from acme_manager.agent.setup.targets.trust import deploy_trust_export

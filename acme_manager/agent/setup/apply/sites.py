@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.sites.switching import SiteSwitch

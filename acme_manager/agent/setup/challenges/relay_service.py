@@ -12,10 +12,14 @@ import attrs
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.relay.publishing import derive_relay_settings, write_relay_settings
 from acme_manager.agent.relay.settings import SETTINGS_FILE
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
 from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import (
+    allow_writing,
+    plan_sandbox_drop_in,
+    read_unit_properties,
+)
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.web_config.model import ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS, HTTP_PORT
 from acme_manager.common.errors import Conflict

@@ -12,7 +12,7 @@ import httpx
 import trio
 
 from acme_manager.agent.setup.challenges.relay_service import RELAY_SERVICE
-from acme_manager.agent.setup.new_host import WEB_SERVER_PROGRAMS, list_listening_addresses
+from acme_manager.agent.setup.enrollment.requests import WEB_SERVER_PROGRAMS, list_listening_addresses
 from acme_manager.agent.setup.transaction.addresses import find_local_host
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange

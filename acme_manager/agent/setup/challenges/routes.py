@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from acme_manager.agent.setup.challenges import apache, haproxy, nginx
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM, RoutePlacement, RouteRequest, count_routes
-from acme_manager.agent.setup.new_host import list_listening_addresses
+from acme_manager.agent.setup.enrollment.requests import list_listening_addresses
 from acme_manager.agent.setup.sites.switching import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,

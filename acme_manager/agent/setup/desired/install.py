@@ -8,8 +8,8 @@ import attrs
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.desired.model import Binding, DesiredState
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 

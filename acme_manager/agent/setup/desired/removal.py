@@ -14,16 +14,16 @@ import attrs
 from acme_manager.agent.config.model import AgentConfig, CommonSection, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.config_editor import ConfigEditor
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
-from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
-from acme_manager.agent.setup.service_lookup import (
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.service_lookup import (
     describe_abandoned_destination,
     describe_abandoned_files,
     find_service,
 )
-from acme_manager.agent.setup.sites.facts import select_setups_to_revert
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
+from acme_manager.agent.setup.sites.records import select_setups_to_revert
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files

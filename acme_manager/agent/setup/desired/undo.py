@@ -7,14 +7,14 @@ from itertools import takewhile
 from pathlib import Path
 
 from acme_manager.agent.config.services import list_local_services
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.apply.migration_undo import describe_migration, describe_migration_undo
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.journal.changes import ChangeRecord
 from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
-from acme_manager.agent.setup.migration.undo import describe_migration, describe_migration_undo
 from acme_manager.agent.setup.plan.retirement import list_export_sections
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict
 

@@ -11,12 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from acme_manager.agent.setup.inventory.host_files import (
-    find_in_home_folders,
-    list_matching_paths,
-    read_settings_text,
-    select_absolute_paths,
-)
 from acme_manager.agent.setup.inventory.jobs import (
     Hook,
     ScheduledJob,
@@ -25,6 +19,12 @@ from acme_manager.agent.setup.inventory.jobs import (
     read_shell_variables,
 )
 from acme_manager.agent.setup.inventory.model import ACME_SH, ClientCertificate
+from acme_manager.agent.setup.web_servers.host_files import (
+    find_in_home_folders,
+    list_matching_paths,
+    read_settings_text,
+    select_absolute_paths,
+)
 from acme_manager.common.config.known_cas import extract_acme_host
 
 _HOME_OPTIONS = ("--home", "--config-home", "--cert-home", "LE_WORKING_DIR", "LE_CONFIG_HOME")

@@ -7,10 +7,14 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text, select_absolute_paths
 from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_renewal_scripts
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
+from acme_manager.agent.setup.web_servers.host_files import (
+    list_matching_paths,
+    read_settings_text,
+    select_absolute_paths,
+)
 from acme_manager.common.config.known_cas import extract_acme_host
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict

@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 from cryptography import x509
 
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.references import PathReference
 

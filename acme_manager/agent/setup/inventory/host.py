@@ -11,13 +11,13 @@ import attrs
 import msgspec
 from cryptography import x509
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.file_sets import is_part_of_renewal
-from acme_manager.agent.setup.inventory.host_files import is_chain_only, read_chain
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
 from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
 from acme_manager.agent.setup.inventory.survey import HostSurvey
+from acme_manager.agent.setup.web_servers.host_files import is_chain_only, read_chain
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.leaf import LeafCertificate

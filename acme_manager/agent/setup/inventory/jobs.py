@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.host.service_config import is_ignored_config_name
-from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT
+from acme_manager.agent.setup.web_servers.host_files import list_matching_paths, read_settings_text
 
 _CRONTABS = ("etc/crontab", "etc/cron.d/*", "etc/crontabs/*", "var/spool/cron/*", "var/spool/cron/*tabs/*")
 _CRON_SCRIPTS = ("etc/cron.*ly/*", "etc/periodic/*/*")

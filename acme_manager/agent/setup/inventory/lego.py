@@ -6,15 +6,15 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.inventory.host_files import (
+from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_renewal_scripts
+from acme_manager.agent.setup.inventory.lego_config import expand_config_file
+from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
+from acme_manager.agent.setup.web_servers.host_files import (
     find_in_home_folders,
     list_matching_paths,
     read_settings_text,
     select_absolute_paths,
 )
-from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks, list_renewal_scripts
-from acme_manager.agent.setup.inventory.lego_config import expand_config_file
-from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
 from acme_manager.common.config.known_cas import extract_acme_host
 
 _USUAL_HOMES = (".lego", "etc/lego", "var/lib/lego", "var/snap/lego/common/.lego")

@@ -9,13 +9,13 @@ import msgspec
 import yaml
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.inventory.host_files import (
+from acme_manager.agent.setup.inventory.jobs import ScheduledJob
+from acme_manager.agent.setup.web_servers.host_files import (
     find_in_home_folders,
     list_matching_paths,
     read_settings_text,
     select_absolute_paths,
 )
-from acme_manager.agent.setup.inventory.jobs import ScheduledJob
 from acme_manager.common.config.document import load_yaml_text
 
 _DEFAULT_FILE_NAMES = (".lego.yml", ".lego.yaml")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.inventory.host_files import list_matching_paths, read_settings_text
+from acme_manager.agent.setup.web_servers.host_files import list_matching_paths, read_settings_text
 
 _CONTINUATION = re.compile(r"\n\s*[ \t](?=\S)")
 _POSTFIX_SEPARATE_FILE = re.compile(r"(smtpd?)_tls_(?:ec|d)?(?:cert|key)_file")

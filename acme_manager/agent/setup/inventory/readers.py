@@ -9,9 +9,9 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.inventory.host_files import read_settings_text
 from acme_manager.agent.setup.inventory.references import PathReference
 from acme_manager.agent.setup.inventory.sites import WebServerSites
+from acme_manager.agent.setup.web_servers.host_files import read_settings_text
 
 _REVERT_INSTRUCTIONS = {  # for the lines that the target `mail` prints
     "postfix": (

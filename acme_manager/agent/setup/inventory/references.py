@@ -12,10 +12,10 @@ import attrs
 
 from acme_manager.agent.host.listeners import TcpListener, find_tcp_listeners, read_process_file
 from acme_manager.agent.host.service_config import is_ignored_config_name
-from acme_manager.agent.setup.inventory.host_files import read_settings_text
 from acme_manager.agent.setup.inventory.jobs import list_job_scripts
 from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
 from acme_manager.agent.setup.inventory.model import FileUser
+from acme_manager.agent.setup.web_servers.host_files import read_settings_text
 
 SEARCH_TIMEOUT_SECONDS = 60.0
 _SCRIPT_FOLDERS = ("usr/local/bin", "usr/local/sbin", "var/spool/cron")

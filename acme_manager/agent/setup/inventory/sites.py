@@ -8,8 +8,8 @@ from pathlib import Path
 
 import attrs
 
+from acme_manager.agent.setup.enrollment.requests import list_running_config_files
 from acme_manager.agent.setup.inventory.model import FileUser
-from acme_manager.agent.setup.new_host import list_running_config_files
 from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate

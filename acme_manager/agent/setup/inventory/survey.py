@@ -10,10 +10,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot, lego
 from acme_manager.agent.setup.inventory.file_sets import Use, build_agent_file_set, build_client_file_set, is_below_any
-from acme_manager.agent.setup.inventory.host_files import read_chain, read_settings_text, strip_comment_lines
 from acme_manager.agent.setup.inventory.jobs import find_scheduled_jobs
 from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.readers import FileReaders, describe_references
@@ -27,6 +26,7 @@ from acme_manager.agent.setup.inventory.references import (
 from acme_manager.agent.setup.inventory.sites import WebServerSites, read_web_server_sites
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers
+from acme_manager.agent.setup.web_servers.host_files import read_chain, read_settings_text, strip_comment_lines
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list

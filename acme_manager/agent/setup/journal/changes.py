@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.service_permissions import ServicePermissions
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.service_permissions import ServicePermissions
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 
 JOURNAL_VERSION = 1

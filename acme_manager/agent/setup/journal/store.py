@@ -18,7 +18,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import AFTER_FOLDER, JOURNAL_VERSION, ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.journal.legacy import LegacyRecords
 from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest, Request

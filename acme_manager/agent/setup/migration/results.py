@@ -7,10 +7,10 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import BindingResult, HostResult
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding, index_migration_bindings
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.migration.session import MigrationSession

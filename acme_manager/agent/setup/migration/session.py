@@ -10,22 +10,22 @@ from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration.client import MigrationClient
 from acme_manager.agent.setup.migration.proposal import (
     accept_given_names,
     build_proposal,
     choose_candidates,
     describe_unused_certificates,
 )
+from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.invitation_code import InvitationCode

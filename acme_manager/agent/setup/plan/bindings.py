@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import attrs
 
 from acme_manager.agent.setup.desired.model import Binding
-from acme_manager.agent.setup.enrolled_entry import EnrolledEntry
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.sites.name_results import list_name_results
 from acme_manager.agent.setup.sites.switching import AgentConfigs, SiteSwitch, plan_site_switch, render_agent_configs
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import attrs
 
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.plan.bindings import BindingsPlan, plan_bindings
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan, plan_renewals
 from acme_manager.agent.setup.plan.restoration import Restoration, plan_restoration

@@ -12,8 +12,8 @@ import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.desired.model import DesiredState
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
 from acme_manager.agent.setup.old_clients import StopPlan
 from acme_manager.domain.certificates.wildcards import is_name_covered

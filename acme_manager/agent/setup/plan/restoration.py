@@ -10,9 +10,9 @@ import attrs
 
 from acme_manager.agent.setup.challenges.routes import restore_routes
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord
-from acme_manager.agent.setup.sites.facts import read_originals, read_site_facts
+from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
 from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.transaction.comparison import read_configured_leaves
 from acme_manager.agent.setup.web_servers.change import (

@@ -11,7 +11,7 @@ import yaml
 
 from acme_manager.agent.files.export_folder import CERTIFICATE_FILE_NAMES, TRUST_FILE_NAMES
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict

@@ -8,8 +8,8 @@ import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.challenges.routes import has_route, plan_routes
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord, RecordedBinding, list_bindings
 from acme_manager.agent.setup.plan.bindings import BindingPlan, BindingsPlan
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.new_host import (
+from acme_manager.agent.setup.enrollment.requests import (
     WEB_SERVER_PROGRAMS,
     EnrolledEntry,
     HostEnrollment,
     list_running_config_files,
 )
-from acme_manager.agent.setup.reload_hooks import build_reload_hook, find_reloaded_web_server, is_superseded_hook
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND, get_qualified_name
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND, get_qualified_name
+from acme_manager.agent.setup.sites.reload_hooks import build_reload_hook, find_reloaded_web_server, is_superseded_hook
 from acme_manager.agent.setup.transaction.addresses import require_ports_available
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import (

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites.switching import require_main_file_in_use
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction

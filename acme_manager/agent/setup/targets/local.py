@@ -22,10 +22,14 @@ from acme_manager.agent.files.export_folder import (
 )
 from acme_manager.agent.files.formats import DEFAULT_JKS_PASSWORD
 from acme_manager.agent.files.permissions import FileOwnership, read_file_permissions
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import (
+    allow_writing,
+    plan_sandbox_drop_in,
+    read_unit_properties,
+)
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.inventory.host import find_trusted_file
 from acme_manager.agent.setup.inventory.old_files import fail_checks_of_old_files
 from acme_manager.agent.setup.targets.dialogue import describe_setting, describe_steps

@@ -11,7 +11,7 @@ from pathlib import Path
 from acme_manager.agent.config.model import CertificateExport
 from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.agent.setup.agent_service import read_unit_properties
+from acme_manager.agent.setup.installation.agent_service import read_unit_properties
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 

@@ -14,10 +14,14 @@ from cryptography import x509
 from acme_manager.agent.config.model import AgentConfig, TrustExport
 from acme_manager.agent.files.export_folder import TRUST_FILE_NAMES, is_reload_pending, require_usable_trust_folder
 from acme_manager.agent.files.install import InstallRefused
-from acme_manager.agent.setup.agent_service import allow_writing, plan_sandbox_drop_in, read_unit_properties
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.enroller import HostEnroller
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_service import (
+    allow_writing,
+    plan_sandbox_drop_in,
+    read_unit_properties,
+)
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue, describe_setting, describe_steps
 from acme_manager.agent.setup.targets.local import require_free_folder
 from acme_manager.agent.setup.targets.local_questions import ask_local_question, build_default_hook

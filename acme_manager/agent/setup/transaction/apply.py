@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.agent.setup.new_host import list_listening_addresses
+from acme_manager.agent.setup.enrollment.requests import list_listening_addresses
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, SiteComparison
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.apache_modules import (

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.root_only import require_writable_only_by_root
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.root_only import require_writable_only_by_root
 from acme_manager.agent.setup.web_servers.routing import (
     Address,
     Listener,

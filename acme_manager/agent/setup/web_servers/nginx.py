@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.setup.inventory.certbot import get_certbot_lineage_dir, strip_certbot_comments
-from acme_manager.agent.setup.inventory.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,
@@ -20,6 +19,7 @@ from acme_manager.agent.setup.web_servers.change import (
     build_file_edits,
     explain_generated_file,
 )
+from acme_manager.agent.setup.web_servers.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import Address, Listener

@@ -12,7 +12,7 @@ from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.agent_files import AccessRelease
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.key_types import get_key_algorithm
 from acme_manager.domain.access.token import encode_bearer_token

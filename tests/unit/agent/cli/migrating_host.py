@@ -13,16 +13,16 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import reload_hooks, renewal_check
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup import facts, migration_client, renewal_check
 from acme_manager.agent.setup.apply import deployment, order_routes, routes, runner
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
-from acme_manager.agent.setup.inventory import observer, survey
 from acme_manager.agent.setup.inventory import sites as inventory_sites
-from acme_manager.agent.setup.migration import client, proposal
-from acme_manager.agent.setup.sites import switching
+from acme_manager.agent.setup.inventory import survey
+from acme_manager.agent.setup.migration import proposal
+from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.targets import local
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction import addresses, apply
@@ -197,7 +197,7 @@ class MigratingHost:
         monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
         for module in (switching, reload_hooks):
             monkeypatch.setattr(module, "SYSTEMD_RUNTIME_DIR", self.root / "none")
-        for module in (observer, proposal):
+        for module in (facts, proposal):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
         monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
         monkeypatch.setattr(inventory, "_has_trusted_root", lambda *_: True)
@@ -229,8 +229,8 @@ class MigratingHost:
 
         monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
         monkeypatch.setattr(ServerClient, "send_migration_request", send)
-        monkeypatch.setattr(client, "_MIN_POLL_INTERVAL_SECONDS", 0)
-        monkeypatch.setattr(client, "DECISION_TIMEOUT_SECONDS", 0)
+        monkeypatch.setattr(migration_client, "_MIN_POLL_INTERVAL_SECONDS", 0)
+        monkeypatch.setattr(migration_client, "DECISION_TIMEOUT_SECONDS", 0)
         monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [])
         monkeypatch.setattr(ServerClient, "list_renewal_failures", list_renewal_failures)
         fakes = {
@@ -242,7 +242,7 @@ class MigratingHost:
                 name: self.unrouted[name] for name in self.unrouted.keys() & names
             },
         }
-        for module in (observer, order_routes, renewal_check, routes, runner):
+        for module in (facts, order_routes, renewal_check, routes, runner):
             for name in fakes.keys() & vars(module):
                 monkeypatch.setattr(module, name, fakes[name])
 

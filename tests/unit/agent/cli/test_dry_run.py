@@ -14,8 +14,8 @@ from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.main import main
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.harness import Host, Server, host

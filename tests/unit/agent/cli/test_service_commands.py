@@ -20,9 +20,9 @@ from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.apply import services as applied_services
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.targets import local, local_owners
 from acme_manager.common.installation.files import FLAGS_VARIABLE
 from tests.unit.agent.certbot_files import write

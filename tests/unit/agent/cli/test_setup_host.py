@@ -21,11 +21,11 @@ from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup import agent_service, reload_hooks
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation import agent_service
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.sites import switching
+from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
@@ -454,7 +454,7 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
 def test_missing_write_permission_does_not_consume_the_enrollment_token(
     setup: Setup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("acme_manager.agent.setup.agent_files.os.access", lambda *_: False)
+    monkeypatch.setattr("acme_manager.agent.setup.installation.agent_files.os.access", lambda *_: False)
     code, output = setup("--yes")
     assert code == 1
     assert output.endswith("can't be written to: run this as root, or mount it writable\n")

@@ -19,8 +19,8 @@ from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.challenges.model import strip_routes
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.targets import local_questions

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.agent.config_file.load import load_agent_config
-from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 
 
 def load(tmp_path, settings, common=""):

@@ -15,8 +15,8 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.relay import upstream
 from acme_manager.agent.relay.publishing import update_relay_settings
 from acme_manager.agent.relay.settings import read_relay_settings
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, explain_unavailable_relay
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.common.config.model import Flags
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
 from acme_manager.domain.certificates.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.common.util.files import read_text_file
 from acme_manager.domain.hosts.service_snippets import CADDY, HAPROXY, NGINX
 

@@ -15,11 +15,11 @@ from cryptography import x509
 
 from acme_manager.agent.host import service_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import old_files, references, renewals, sites, survey
 from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
-from acme_manager.agent.setup.inventory.observer import HostFacts
 from acme_manager.agent.setup.web_servers import apache, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification.probe import TlsProbeResult

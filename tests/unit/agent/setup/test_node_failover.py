@@ -19,12 +19,12 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.relay.settings import SETTINGS_FILE, read_relay_settings
 from acme_manager.agent.server.credentials import add_saved_node_urls
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges import relay_service
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration.client import MigrationClient
+from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info

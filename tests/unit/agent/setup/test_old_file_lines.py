@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import sites
 from acme_manager.agent.setup.sites.old_file_lines import OldFileLines
 from acme_manager.agent.setup.web_servers import apache, haproxy, nginx

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import sites, survey
 from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.inventory.survey import HostSurvey

@@ -11,7 +11,7 @@ import pytest
 from acme_manager.agent.config.destination_checks import describe_missing_variables
 from acme_manager.agent.config.model import Destination
 from acme_manager.agent.config_file.load import load_agent_config
-from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.remote import authentication
 from acme_manager.agent.setup.targets.remote.answers import ask_for_variables, ask_open_questions

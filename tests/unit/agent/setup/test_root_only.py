@@ -9,12 +9,12 @@ import subprocess
 
 import pytest
 
-from acme_manager.agent.setup.root_only import WritableByOtherUser, require_writable_only_by_root
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers import apache, caddy, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.root_only import WritableByOtherUser, require_writable_only_by_root
 from acme_manager.domain.certificates.client_validation import TrustStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies to root")

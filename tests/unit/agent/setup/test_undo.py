@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files, revert_text_change
 from acme_manager.agent.setup.journal.store import Journal
 from tests.unit.agent.setup.recorded_changes import record_agent_files

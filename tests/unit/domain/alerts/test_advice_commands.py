@@ -13,7 +13,7 @@ import pytest
 
 import acme_manager
 from acme_manager.agent.cli.commands import AGENT
-from acme_manager.agent.setup.service_lookup import SERVICE_COMMAND
+from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.runbook import load_runbook_entries

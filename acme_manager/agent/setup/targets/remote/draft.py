@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import attrs
 
 from acme_manager.agent.config.model import FILE_REFERENCE_PREFIX, AgentConfig, Destination
-from acme_manager.agent.setup.config_editor import ConfigEditor
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.targets.remote.existing import share_slot
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import write_text_atomically

@@ -18,9 +18,9 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.program import DestinationProgramFailed, file_changed_at
 from acme_manager.agent.destinations.results import DestinationStatus
 from acme_manager.agent.destinations.targets import get_target
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.config_editor import ConfigEditor
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.targets.dialogue import describe_setting
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.targets.remote.authentication import (

@@ -24,14 +24,14 @@ from acme_manager.agent.server.credentials import (
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import read_agent_flags
-from acme_manager.agent.setup.new_host import (
+from acme_manager.agent.setup.enrollment.requests import (
     HostEnrollment,
     fetch_readable_certificates,
     refresh_enrollment,
     submit_enrollment_token,
 )
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import read_agent_flags
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict, NotAuthenticated

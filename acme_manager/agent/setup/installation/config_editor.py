@@ -13,7 +13,7 @@ import attrs
 from acme_manager.agent.config.model import OWNERSHIP_SETTINGS, TrustExport
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.agent.setup.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.common.config.document import KeyPath, load_yaml_text
 from acme_manager.common.config.yaml_text import (
     append_yaml_block_item,

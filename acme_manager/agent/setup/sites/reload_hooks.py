@@ -7,7 +7,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from acme_manager.agent.setup.inventory.observer import HostFacts
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord, index_migration_bindings
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration.client import MigrationClient
+from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome, SwitchResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.common.installation.host_commands import find_executable
 
 _PACKAGE_MANAGER_FLAGS = {"apt-get": "-qy", "dnf": "-qy", "zypper": "-nq", "yum": "-qy"}

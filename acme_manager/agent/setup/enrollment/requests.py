@@ -13,7 +13,7 @@ from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.host.listeners import find_tcp_listeners
 from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup.enrolled_entry import EnrolledEntry
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.verification.evidence import NO_EVIDENCE
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS, WebServerConfigCache

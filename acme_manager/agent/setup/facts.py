@@ -13,11 +13,11 @@ from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, explain_unavailable_relay, is_relay_enabled
 from acme_manager.agent.setup.challenges.routes import find_http_web_server
-from acme_manager.agent.setup.enrolled_entry import EnrolledEntry, choose_entry
-from acme_manager.agent.setup.enroller import HostEnroller
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry, choose_entry
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.inventory.renewals import find_replaced_certificates, is_stopped_certbot_renewal

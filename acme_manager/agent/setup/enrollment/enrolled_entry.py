@@ -12,8 +12,8 @@ import trio
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.agent_service import read_agent_flags
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import read_agent_flags
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.setup.agent_files import AGENT_SERVICE, AgentInstallation
+from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically

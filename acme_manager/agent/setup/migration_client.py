@@ -13,8 +13,8 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.setup.agent_files import AgentInstallation
-from acme_manager.agent.setup.enroller import ClusterNodes, HostEnroller
+from acme_manager.agent.setup.enrollment.enroller import ClusterNodes, HostEnroller
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.domain.hosts.migration import (
     MAX_MIGRATION_TEXT_CHARACTERS,
