@@ -20,11 +20,12 @@ from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
 from acme_manager.agent.config.services import LocalService
+from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.install import build_state_with_changed_service, plan_target
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.enrollment.requests import EnrolledEntry, HostEnrollment
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.install_session import InstallSession, follow_service_change
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation

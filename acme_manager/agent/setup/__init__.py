@@ -1,1 +1,1 @@
-"""Configures the agent and the host's web server for `acme-manager-client setup`."""
+"""Sets up a host for `setup` and `service`: observes the host, plans a desired state, and applies the plan."""

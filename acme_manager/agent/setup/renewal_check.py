@@ -9,11 +9,10 @@ from typing import Any
 import attrs
 import trio
 
-from acme_manager.agent.server.client import RenewalFailure, ServerClient
+from acme_manager.agent.server.client import HostEnrollment, RenewalFailure, ServerClient
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
 from acme_manager.agent.setup.challenges.routes import format_manual_route
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.enrollment.requests import HostEnrollment
 from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.agent.host.listeners import find_tcp_listeners
-from acme_manager.agent.setup.enrollment import requests as new_host
+from acme_manager.agent.setup.web_servers import processes
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.coverage import select_unserved_names
 from acme_manager.agent.verification.evidence import CertificateEvidence
@@ -73,7 +73,7 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
     monkeypatch.setattr(
         services, "find_tcp_listeners", lambda: [listener for listener in find_tcp_listeners() if listener.port == port]
     )
-    monkeypatch.setattr(new_host, "find_tcp_listeners", services.find_tcp_listeners)
+    monkeypatch.setattr(processes, "find_tcp_listeners", services.find_tcp_listeners)
 
     async def connect() -> None:
         await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
@@ -82,7 +82,7 @@ async def test_sites_are_verified_until_the_configuration_is_unreadable(kind, tm
     server.start()
     try:
         await server.ready(connect)
-        assert [paths[0] for paths in new_host.list_running_config_files([kind])] == [tmp_path / "config"]
+        assert [paths[0] for paths in processes.list_running_config_files([kind])] == [tmp_path / "config"]
         prober = services.LocalServiceProber()
         observations = await prober.probe_services(installed)
         assert not prober.gaps

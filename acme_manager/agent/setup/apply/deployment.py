@@ -5,7 +5,7 @@ Each stage handles all bindings at once, with one reload. A binding that fails h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 import attrs
@@ -26,9 +26,8 @@ from acme_manager.agent.setup.apply.order_routes import (
 )
 from acme_manager.agent.setup.apply.routes import add_route_if_working
 from acme_manager.agent.setup.apply.services import apply_target_plan
-from acme_manager.agent.setup.apply.sites import switch_sites
+from acme_manager.agent.setup.apply.sites import record_left_out_names, switch_sites
 from acme_manager.agent.setup.desired.model import Binding
-from acme_manager.agent.setup.enrollment.requests import record_left_out_names
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_service import restart_running_agent_service, start_agent_service
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files
@@ -38,7 +37,6 @@ from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.routes import list_names_to_route, plan_route_addition
 from acme_manager.agent.setup.sites.name_results import list_name_results, list_unserved_names
-from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
@@ -232,16 +230,10 @@ class Deployment:
             left_out = switch.certificate.names
             if confirmed is not None:
                 left_out = list_unserved_names(list_name_results(switch, confirmed))
-            self._record_left_out_names(switch, left_out)
+            record_left_out_names(self._places, switch, left_out)
         self._result.agent_problems = self._host.run_agent_once().problems
         start_agent_service(self._places)
         self._is_start_due = False
-
-    def _record_left_out_names(self, switch: SiteSwitch, left_out: Collection[str]) -> None:
-        receiving = {outcome.name for outcome in switch.change.outcomes if outcome.gets_file(switch.certificate.file)}
-        misrouted = receiving.intersection(switch.change.left_out, left_out)
-        common = self._places.load_config(pull_only=True).common
-        record_left_out_names(common, switch.entry.identity, left_out, misrouted)
 
     def _set_up_migrated_services(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
         (result,) = results

@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import count
 
 from acme_manager.agent.config.services import list_local_services
+from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.services import apply_target_plan
 from acme_manager.agent.setup.enrollment.enrolled_entry import choose_entry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.enrollment.requests import HostEnrollment
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate, FileUser

@@ -2,44 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord, index_migration_bindings
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import select_migrations
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome, SwitchResult
-from acme_manager.domain.text.name_lists import format_truncated_name_list
-
-
-def describe_migration(migrations: Mapping[str, MigrationRequest], record: ChangeRecord) -> str:
-    """Return a phrase that tells a change's migration from the other migrations of this host."""
-    names = [
-        selection.names[0]
-        for migration in _list_migrations(migrations, [record])
-        for selection in migration.selections.values()
-    ]
-    return f"the migration of {format_truncated_name_list(names or [record.metadata.name])}"
-
-
-def describe_migration_undo(
-    migrations: Mapping[str, MigrationRequest], undone: Sequence[ChangeRecord]
-) -> Iterator[str]:
-    """Yield what an undo does on the server, and what the user has to do."""
-    candidates = [
-        migration.candidates[key]
-        for migration in _list_migrations(migrations, undone)
-        for key in migration.selections
-        if not migration.is_abandoned(key)
-    ]
-    if candidates:
-        yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
-    for candidate in candidates:
-        for user in candidate.users:
-            if user.target:
-                yield f"After the undo, {user.service} must use {candidate.file or 'its previous certificate'} again."
 
 
 def undo_migrations(facts: HostFacts, undone: Sequence[ChangeRecord]) -> Sequence[str]:
@@ -53,7 +24,7 @@ def undo_migrations(facts: HostFacts, undone: Sequence[ChangeRecord]) -> Sequenc
     config = HostFacts(facts.places).config
     remaining_migrations = {record.metadata.migration for record in facts.changes if record not in undone}
     lines = list[str]()
-    for migration in _list_migrations(facts.migrations, undone):
+    for migration in select_migrations(facts.migrations, undone):
         bindings = index_migration_bindings(facts.changes, migration.id)
         installed_keys = {
             key
@@ -67,14 +38,6 @@ def undo_migrations(facts: HostFacts, undone: Sequence[ChangeRecord]) -> Sequenc
         else:
             journal.save_migration(migration)
     return list(dict.fromkeys(lines))
-
-
-def _list_migrations(
-    migrations: Mapping[str, MigrationRequest], records: Sequence[ChangeRecord]
-) -> Sequence[MigrationRequest]:
-    """Return the changes' migrations, the first started last, because later migrations share its token."""
-    ids_by_start = dict.fromkeys(record.metadata.migration for record in reversed(records))
-    return [migrations[migration_id] for migration_id in reversed(ids_by_start) if migration_id in migrations]
 
 
 def _report_undo(client: MigrationClient, installed_keys: Collection[str], *, is_complete: bool) -> Sequence[str]:

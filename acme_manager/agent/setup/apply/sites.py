@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+
+from msgspec.structs import replace
 
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -16,6 +18,8 @@ from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver, merge_edits
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.trust.trust_store import read_trusted_roots
+from acme_manager.agent.verification.evidence import NO_EVIDENCE
+from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
 
@@ -55,6 +59,21 @@ def switch_sites(
             not_compared=[text for result in results for text in result.not_compared],
             confirmed=confirmed,
         )
+
+
+def record_left_out_names(places: AgentInstallation, switch: SiteSwitch, names: Collection[str]) -> None:
+    """Have verification report these names of a certificate until they are served. Raises OSError.
+
+    A misrouted name already gets the certificate from another site, and so needs a site that lists the name.
+    """
+    receiving = {outcome.name for outcome in switch.change.outcomes if outcome.gets_file(switch.certificate.file)}
+    misrouted = receiving.intersection(switch.change.left_out, names)
+    common = places.load_config(pull_only=True).common
+    store = EvidenceStore()
+    known = store.load(common).get(switch.entry.identity, NO_EVIDENCE)
+    updated = replace(known, left_out_names=frozenset(names), misrouted_names=frozenset(misrouted))
+    if updated != known:
+        store.save(common, {switch.entry.identity: updated})
 
 
 def restore_sites(

@@ -12,11 +12,12 @@ import httpx
 import trio
 
 from acme_manager.agent.setup.challenges.relay_service import RELAY_SERVICE
-from acme_manager.agent.setup.enrollment.requests import WEB_SERVER_PROGRAMS, list_listening_addresses
 from acme_manager.agent.setup.transaction.addresses import find_local_host
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange
+from acme_manager.agent.setup.web_servers.processes import list_listening_addresses
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN

@@ -15,8 +15,6 @@ from msgspec.structs import replace
 from acme_manager.agent.setup.challenges import apache, haproxy, nginx
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM, RoutePlacement, RouteRequest, count_routes
-from acme_manager.agent.setup.enrollment.requests import list_listening_addresses
-from acme_manager.agent.setup.sites.switching import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     WebServerConfigChange,
@@ -26,6 +24,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.processes import list_listening_addresses, require_main_file_in_use
 from acme_manager.agent.web_config.model import HTTP_PORT, WebConfigUnreadable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 

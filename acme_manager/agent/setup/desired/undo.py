@@ -7,16 +7,17 @@ from itertools import takewhile
 from pathlib import Path
 
 from acme_manager.agent.config.services import list_local_services
-from acme_manager.agent.setup.apply.migration_undo import describe_migration, describe_migration_undo
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.installation.config_sections import list_export_sections
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.journal.changes import ChangeRecord
+from acme_manager.agent.setup.journal.requests import MigrationRequest, select_migrations
 from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
-from acme_manager.agent.setup.plan.retirement import list_export_sections
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 UNDO_ALL_COMMAND = "acme-manager-client setup --undo --all"
 
@@ -48,7 +49,7 @@ class Undo:
             summary=[
                 *self._describe_changes(),
                 *self._warn_about_restored_passwords(),
-                *describe_migration_undo(self._facts.migrations, self._undone),
+                *_describe_migration_undo(self._facts.migrations, self._undone),
             ],
             agent_files=self._agent_files,
             keeps_retired_files=any(record.metadata.migration for record in self._undone),
@@ -60,7 +61,7 @@ class Undo:
     def describe(self, record: ChangeRecord) -> str:
         """Return a phrase for the command that has made a change."""
         if record.metadata.migration:
-            return describe_migration(self._facts.migrations, record)
+            return _describe_migration(self._facts.migrations, record)
         return record.metadata.description or f"the setup for {record.metadata.name}"
 
     def _require_revertible(self, record: ChangeRecord) -> None:
@@ -114,6 +115,34 @@ class Undo:
                     "service's reload command. Put that password into the service's configuration first, or the "
                     "service can't open the keystore."
                 )
+
+
+def _describe_migration(migrations: Mapping[str, MigrationRequest], record: ChangeRecord) -> str:
+    """Return a phrase that tells a change's migration from the other migrations of this host."""
+    names = [
+        selection.names[0]
+        for migration in select_migrations(migrations, [record])
+        for selection in migration.selections.values()
+    ]
+    return f"the migration of {format_truncated_name_list(names or [record.metadata.name])}"
+
+
+def _describe_migration_undo(
+    migrations: Mapping[str, MigrationRequest], undone: Sequence[ChangeRecord]
+) -> Iterator[str]:
+    """Yield what an undo does on the server, and what the user has to do."""
+    candidates = [
+        migration.candidates[key]
+        for migration in select_migrations(migrations, undone)
+        for key in migration.selections
+        if not migration.is_abandoned(key)
+    ]
+    if candidates:
+        yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
+    for candidate in candidates:
+        for user in candidate.users:
+            if user.target:
+                yield f"After the undo, {user.service} must use {candidate.file or 'its previous certificate'} again."
 
 
 def _list_remaining_modules(records: Sequence[ChangeRecord]) -> Sequence[str]:

@@ -15,7 +15,7 @@ import trio
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
 from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
-from acme_manager.agent.server.client import ServerClient, open_server_client
+from acme_manager.agent.server.client import HostEnrollment, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
@@ -25,7 +25,6 @@ from acme_manager.agent.server.credentials import (
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.enrollment.requests import (
-    HostEnrollment,
     fetch_readable_certificates,
     refresh_enrollment,
     submit_enrollment_token,

@@ -25,23 +25,12 @@ _HOOK_SETTINGS = ("pre_hook", "renew_hook", "deploy_hook", "post_hook")
 _HOOK_OPTIONS = ("--pre-hook", "--renew-hook", "--deploy-hook", "--post-hook")
 _PROFILE_SETTINGS = ("required_profile", "preferred_profile")  # in order of precedence
 _FALSE_VALUES = frozenset({"false", "no", "off", "0"})
-_CERTBOT_COMMENT = re.compile(r"[ \t]*# managed by Certbot[ \t]*(?=\r?$)", re.MULTILINE)
 # cli.ini also allows `--name value` and `name: value`.
 _SETTING = re.compile(
     r"""-*(?P<name>\w[\w.-]*)\s*[=:\s]\s*(?P<quote>'''|\"\"\"|['"]|)(?P<value>.*?)(?P=quote)(?:\s+#.*)?"""
 )
 _PARAMETERS_HEADING = re.compile(r"^[ \t]*\[[ \t]*renewalparams[ \t]*\][^\r\n]*(?P<newline>\r?\n)", re.MULTILINE)
 _AUTORENEW_LINE = re.compile(r"^[ \t]*autorenew[ \t]*=.*\n?", re.MULTILINE)
-
-
-def strip_certbot_comments(text: str) -> str:
-    """Remove the comments that certbot appends to its lines in nginx's configuration."""
-    return _CERTBOT_COMMENT.sub("", text)
-
-
-def get_certbot_lineage_dir(file: Path) -> Path | None:
-    """Return certbot's folder for a certificate (`…/letsencrypt/live/NAME`) if the file is in one."""
-    return file.parent if file.parent.match("letsencrypt/live/*") else None
 
 
 def read_certificates(

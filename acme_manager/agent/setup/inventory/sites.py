@@ -8,11 +8,11 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.enrollment.requests import list_running_config_files
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.processes import list_running_config_files
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
 from acme_manager.domain.certificates.wildcards import is_name_covered
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 import msgspec
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.agent.setup.journal.changes import ChangeRecord
 from acme_manager.domain.hosts.migration import MigrationStatus, SelectedCertificate, SwitchOutcome, SwitchResult
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 
@@ -69,3 +72,11 @@ class MigrationRequest(msgspec.Struct, kw_only=True):
 
 
 Request = InstallRequest | MigrationRequest
+
+
+def select_migrations(
+    migrations: Mapping[str, MigrationRequest], records: Sequence[ChangeRecord]
+) -> Sequence[MigrationRequest]:
+    """Return the changes' migrations, the first started last, because later migrations share its token."""
+    ids_by_start = dict.fromkeys(record.metadata.migration for record in reversed(records))
+    return [migrations[migration_id] for migration_id in reversed(ids_by_start) if migration_id in migrations]

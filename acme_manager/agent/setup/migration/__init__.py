@@ -1,1 +1,1 @@
-"""The parts of a host migration: its stored state, its proposal, its requests, its routes and its undo."""
+"""What only a migration has: its proposal, its requests to the server, and its result for each certificate."""

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import attrs
 import yaml
 
-from acme_manager.agent.files.export_folder import CERTIFICATE_FILE_NAMES, TRUST_FILE_NAMES
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.config_sections import list_export_paths, list_identities
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict
-from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
 
 _PULL_ONLY_FLAG = "client.pull-only"
 
@@ -54,18 +52,15 @@ class Retirement:
 
 
 def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) -> Retirement:
-    """Return what the agent gives up once its files have these texts. None deletes a file. Raises Conflict.
-
-    The configurations are compared without validation, because an undo must also work if they are invalid.
-    """
+    """Return what the agent gives up once its files have these texts. None deletes a file. Raises Conflict."""
     config_file = facts.places.config
     planned_text = agent_files.get(config_file, facts.config_text)
     try:
         before = load_yaml_text(facts.config_text or "") or {}
         after = load_yaml_text(planned_text or "") or {}
-        existing = _list_identities(before)
-        remaining = _list_identities(after)
-        paths = set(_list_export_paths(before)) - set(_list_export_paths(after))
+        existing = list_identities(before)
+        remaining = list_identities(after)
+        paths = set(list_export_paths(before)) - set(list_export_paths(after))
     except (yaml.YAMLError, AttributeError, KeyError, TypeError):
         problems = [f"{config_file} is invalid: see `acme-manager-client status`"] if config_file in agent_files else []
         return Retirement(remaining=set() if planned_text is None else None, problems=problems)
@@ -81,29 +76,6 @@ def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) ->
     return Retirement(
         remaining=remaining, removed=removed, returning=remaining - existing, paths=paths, access_obstacle=obstacle
     )
-
-
-def list_export_sections(document: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """Return the `exports` of all entries in an unvalidated configuration."""
-    return [export for entry in _list_sections(document, "certificate") for export in _list_sections(entry, "exports")]
-
-
-def _list_sections(parent: Mapping[str, Any], key: str) -> Sequence[Mapping[str, Any]]:
-    return [section for section in parent.get(key) or () if section]
-
-
-def _list_identities(document: Mapping[str, Any]) -> set[str]:
-    return set(map(get_entry_file_stem, _list_sections(document, "certificate")))
-
-
-def _list_export_paths(document: Mapping[str, Any]) -> Iterator[Path]:
-    for exports, names in (
-        (list_export_sections(document), CERTIFICATE_FILE_NAMES),
-        (_list_sections(document, "trust_exports"), TRUST_FILE_NAMES),
-    ):
-        for export in exports:
-            yield Path(export["folder"])
-            yield from (Path(export["folder"], name) for name in names)
 
 
 def _keeps_installing_all(facts: HostFacts, agent_files: Mapping[Path, str | None]) -> bool:

@@ -1,1 +1,1 @@
-"""Gives sites their original certificates back, wherever the sites are now. Only `facts` reads the host."""
+"""Plans the edits that give sites a certificate, and those that give sites their original certificates back."""

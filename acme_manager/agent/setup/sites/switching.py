@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
@@ -15,12 +14,8 @@ from msgspec.structs import replace
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.enrollment.requests import (
-    WEB_SERVER_PROGRAMS,
-    EnrolledEntry,
-    HostEnrollment,
-    list_running_config_files,
-)
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND, get_qualified_name
@@ -34,7 +29,9 @@ from acme_manager.agent.setup.web_servers.key_types import (
     get_key_algorithm,
 )
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
+from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
+from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
@@ -212,15 +209,3 @@ def _plan_web_server_change(
 
 def _leave_out_all_names(new: NewCertificate, reason: AcmeManagerError) -> WebServerConfigChange:
     return WebServerConfigChange(edits=(), left_out=dict.fromkeys(new.names, str(reason)))
-
-
-def require_main_file_in_use(server: WebServerDriver) -> None:
-    """Raise WebConfigUnreadable if the web server runs, but no instance reads the files that would be edited."""
-    instances = list_running_config_files(server.process_names)
-    main_file = server.locate_main_file()
-    if instances and os.path.realpath(main_file) not in {
-        os.path.realpath(path) for paths in instances for path in paths
-    }:
-        raise WebConfigUnreadable(
-            f"{server.kind.name} runs with {instances[0][0]}, but the install command can only change {main_file}"
-        )

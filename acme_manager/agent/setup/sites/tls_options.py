@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.sites.switching import require_main_file_in_use
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers.change import (
@@ -26,6 +25,7 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, detect_web_servers
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.option_copies import plan_option_copies
+from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.config.writing import write_config_file_atomically

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from acme_manager.agent.config.services import LocalService, ServiceSettings
-from acme_manager.agent.setup.enrollment.requests import HostEnrollment
+from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.common.tls_probe.target import parse_probe_target
 
 MAIL_TARGET_ID = "mail"

@@ -8,8 +8,9 @@ from typing import Protocol
 
 import attrs
 
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.enrollment.requests import EnrolledEntry, HostEnrollment
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.domain.targets.model import Target

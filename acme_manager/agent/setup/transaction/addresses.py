@@ -8,8 +8,8 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 
-from acme_manager.agent.setup.enrollment.requests import list_listening_addresses
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
+from acme_manager.agent.setup.web_servers.processes import list_listening_addresses
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, NameOutcome
 from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
 

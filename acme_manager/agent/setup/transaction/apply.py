@@ -9,7 +9,6 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.agent.setup.enrollment.requests import list_listening_addresses
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, SiteComparison
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.apache_modules import (
@@ -24,6 +23,7 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerDriver,
     read_text_losslessly,
 )
+from acme_manager.agent.setup.web_servers.processes import list_listening_addresses
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command

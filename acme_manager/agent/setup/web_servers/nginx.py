@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from acme_manager.agent.setup.inventory.certbot import get_certbot_lineage_dir, strip_certbot_comments
+from acme_manager.agent.setup.web_servers.certbot_lines import get_certbot_lineage_dir, strip_certbot_comments
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,

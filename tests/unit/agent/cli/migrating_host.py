@@ -26,7 +26,7 @@ from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.targets import local
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction import addresses, apply
-from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers import nginx, processes
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.installation.host_commands import HostCommandFailed
@@ -204,7 +204,7 @@ class MigratingHost:
         monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)
         monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
         monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
-        monkeypatch.setattr(switching, "list_running_config_files", lambda _: [])
+        monkeypatch.setattr(processes, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(inventory_sites, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(WebServerDriver, "is_installed", True)
         monkeypatch.setattr(WebServerDriver, "is_running", True)

@@ -29,7 +29,7 @@ from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.transaction.addresses import is_address_in_use
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
-from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx
+from acme_manager.agent.setup.web_servers import caddy, change, haproxy, nginx, processes
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerDriver
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
@@ -57,7 +57,7 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)  # whatever this machine has there
     monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
     monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
-    monkeypatch.setattr(switching, "list_running_config_files", lambda _: [])
+    monkeypatch.setattr(processes, "list_running_config_files", lambda _: [])
 
     def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
         assert error or not for_good, "the code is used"
@@ -493,7 +493,7 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     before = "server { listen 80; server_name a.test; }"
     nginx_site.write_text(before)
     instances = [[tmp_path / "other.conf"]]
-    monkeypatch.setattr(switching, "list_running_config_files", lambda _: instances)
+    monkeypatch.setattr(processes, "list_running_config_files", lambda _: instances)
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     code, output = setup("--yes")
     assert (code, nginx_site.read_text()) == (3, before)
