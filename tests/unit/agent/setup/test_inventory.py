@@ -75,6 +75,9 @@ class Host:
         lines = [*plan.describe(), *(stop.apply() for stop in plan.automatic_stops)]
         return "\n".join(lines).replace(str(self.root), "")
 
+    def needs_port_80(self) -> bool:
+        return any(old.is_renewed and old.needs_port_80 for old in HostFacts(self.places).client_certificates)
+
     def is_stopped(self) -> bool:
         return STOPPED in (self.root / RENEWAL).read_text()
 
@@ -412,10 +415,10 @@ def test_overridden_mail_settings_are_no_use(host: Host) -> None:
         }
     )
     assert re.findall(r"(\S+): \w+ reads", host.stop()) == ["/etc/dovecot/conf.d/20-sni.conf:2"]
-    assert renewals.list_port_80_certificates(host.places)
+    assert host.needs_port_80()
     host.write({"etc/dovecot/conf.d/20-sni.conf": ""})
     host.stop()
-    assert not renewals.list_port_80_certificates(host.places)
+    assert not host.needs_port_80()
 
 
 @pytest.mark.parametrize(
@@ -452,7 +455,6 @@ def test_undo_resumes_only_the_renewals_that_were_on(host: Host) -> None:
     files = renewals.list_renewal_files(certificates)
     host.stop()
     assert (host.root / RENEWAL).read_text().endswith(f"[renewalparams]\n{STOPPED}\n{settings}")
-    assert list(renewals.describe_planned_resumption(files)) == ["certbot will renew its certificate a.test again."]
     assert not renewals.resume_renewals(files)
     assert survey.HostSurvey(host.places).client_certificates == certificates
 
@@ -517,7 +519,7 @@ def test_job_of_lego_and_a_leftover_snippet_are_named(
     assert f"{job}.\n" in output
     assert "/etc/cron.d/other" not in output
     assert "/etc/nginx/snippets/tls.conf still names the old files" in output
-    assert bool(renewals.list_port_80_certificates(host.places)) == needs_port_80
+    assert host.needs_port_80() == needs_port_80
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,73 @@
+"""The journal's lock, its requests, and what a killed command or another release leaves there."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION
+from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
+from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
+from tests.unit.agent.setup.recorded_changes import record_agent_files
+
+INSTALL = InstallRequest(url="https://acme.test", pinned_key="", enrollment=HostEnrollment("web", ["a.test"], {}, ""))
+
+
+@pytest.fixture(name="journal")
+def fixture_journal(tmp_path):
+    return Journal(AgentInstallation(tmp_path))
+
+
+def test_lock_keeps_a_second_command_out_and_leaves_no_folder(journal, tmp_path):
+    with journal.lock(), pytest.raises(Conflict, match="another command"), journal.lock():
+        pass
+    assert not list(tmp_path.iterdir())
+
+
+def test_retry_continues_the_most_recent_unfinished_request(journal):
+    migration = MigrationRequest(id="id", secret="secret", url="https://acme.test")
+    journal.save_install_request(INSTALL)
+    journal.save_migration(migration)
+    assert journal.find_open_request() == migration
+    journal.save_install_request(INSTALL)
+    assert journal.find_open_request() == INSTALL
+
+    migration.selections = {"1": SelectedCertificate(key="1", names=("a.test",))}
+    migration.results = {"1": SwitchResult(key="1", outcome=SwitchOutcome.MIGRATED)}
+    journal.save_migration(migration)
+    assert journal.find_open_request() == INSTALL
+    journal.delete_install_request()
+    assert (journal.find_open_request(), journal.index_migrations()) == (None, {"id": migration})
+    assert len(list(journal.folder.iterdir())) == 1
+
+
+def test_next_command_completes_the_record_of_a_killed_command(journal):
+    config = journal.places.config
+    with record_agent_files(journal.places, config):
+        config.write_text("one: 1\n")
+    shutil.rmtree(journal.folder / "1/after")
+    unrecorded_folder = journal.create_folder()
+    with journal.lock():
+        config.write_text("one: 1\ntwo: 2\n")
+        (record,) = journal.list_changes()
+        assert record.read_saved_copies(config) == (None, "one: 1\n")
+        assert compute_reverted_agent_files([record]) is None, "the later line is not the killed command's"
+        assert not unrecorded_folder.exists()
+
+
+def test_change_has_the_fields_that_released_agents_require_and_a_newer_version_is_refused(journal):
+    with record_agent_files(journal.places, journal.places.token):
+        journal.places.token.write_text("token")
+    (file,) = journal.folder.glob("*/set-up.json")
+    stored = json.loads(file.read_text())
+    assert {"name", "web_server", "own", "edited", "uses", "was_enabled"} <= stored.keys()
+    file.write_text(json.dumps(stored | {"version": JOURNAL_VERSION + 1}))
+    with pytest.raises(Conflict, match="upgrade the agent"):
+        journal.list_changes()
