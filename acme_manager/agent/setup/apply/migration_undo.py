@@ -66,6 +66,7 @@ def _report_undo(client: MigrationClient, installed_keys: Collection[str], *, is
         )
     if released_keys:
         lines.append(
-            "\nThe server keeps a certificate of this migration only if something else uses it. Nothing was revoked."
+            "\nThe server keeps a certificate of this migration if you have edited it, or if something else uses it. "
+            "Find those with `acme-manager certificate list`, and delete any that you don't need. Nothing was revoked."
         )
     return lines

@@ -138,7 +138,7 @@ def _describe_migration_undo(
         if not migration.is_abandoned(key)
     ]
     if candidates:
-        yield "The server deletes the certificates that the migration has ordered, unless something else uses them."
+        yield "The server deletes the certificates that the migration has ordered, unless they are edited or in use."
     for candidate in candidates:
         for user in candidate.users:
             if user.target:
