@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 import trio
@@ -18,12 +17,19 @@ from acme_manager.agent.cli.setup_dialogue import (
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
-from acme_manager.agent.config.model import AgentConfig, Destination, TrustExport
+from acme_manager.agent.config.model import TrustExport
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
-from acme_manager.agent.setup.desired.install import build_state_with_changed_service, plan_target
+from acme_manager.agent.setup.desired.install import plan_target
+from acme_manager.agent.setup.desired.service_change import (
+    build_state_with_changed_service,
+    find_switchable_web_server,
+    get_certificate_identity,
+    require_shared_name,
+    select_certificate,
+)
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
@@ -39,13 +45,11 @@ from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK, TargetDialogue, describe_setting
 from acme_manager.agent.setup.targets.local_existing import derive_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
-from acme_manager.agent.setup.targets.remote.existing import derive_remote_target, list_delivered_entries
+from acme_manager.agent.setup.targets.remote.existing import derive_remote_target
 from acme_manager.agent.setup.targets.trust import plan_trust_target
-from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.cli.goflags import exit_with_usage_error
 from acme_manager.common.cli.prompts import SettingPrompter
-from acme_manager.common.errors import Conflict, NotFound
-from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, require_target
 from acme_manager.domain.targets.model import Target, TargetGroup
@@ -61,8 +65,8 @@ def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFla
     _reject_foreign_flags(name, target, flags)
     host = HostEnroller.for_enrolled_host(places)
     enrollments = trio.run(host.fetch_installed_enrollments)
-    current_identity = _get_identity(service, config)
-    identity = _select_certificate(flags.certificate or current_identity, enrollments)
+    current_identity = get_certificate_identity(service, config)
+    identity = select_certificate(flags.certificate or current_identity, enrollments)
     enrollment = enrollments[identity]
     if isinstance(service, LocalService) and not service.export and identity != current_identity:
         return _switch_web_server(host, service, identity, enrollments, flags)
@@ -147,31 +151,6 @@ def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) 
             )
 
 
-def _get_identity(service: LocalService | Destination, config: AgentConfig) -> str:
-    """Return the service's certificate. A destination's first certificate tests the change; empty if there is none."""
-    if isinstance(service, LocalService):
-        return service.identity
-    return next((entry.identity for entry in list_delivered_entries(config, service.name)), "")
-
-
-def _select_certificate(reference: str, enrollments: Mapping[str, HostEnrollment]) -> str:
-    """Return the identity of the certificate with this identity, or with this name or domain. Raises NotFound."""
-    if reference in enrollments:
-        return reference
-    matches = [
-        identity
-        for identity, enrollment in enrollments.items()
-        if reference in {enrollment.entry["domain"], get_entry_file_stem(enrollment.entry)}
-    ]
-    if len(matches) == 1:
-        return matches[0]
-    problem = f"'{reference}' does not identify a certificate that this host has installed and can read"
-    if not reference:
-        problem = "the destination has no certificate"
-    choice = f"Set --certificate to one of {', '.join(enrollments)}. " if enrollments else ""
-    raise NotFound(f"{problem}. {choice}To switch to a new certificate, run its install command with --replace")
-
-
 def _switch_web_server(
     host: HostEnroller,
     service: LocalService,
@@ -180,27 +159,20 @@ def _switch_web_server(
     flags: ServiceChangeFlags,
 ) -> int:
     """Give a web server's sites another certificate, with the install command's transaction."""
-    words = {service.name, *re.split(r"\W+", service.hook)}
-    web_server = next((name for name, server in WEB_SERVERS.items() if words & {name, *server.process_names}), "")
-    if not web_server:
-        raise Conflict(
-            f"{service.name} reads files that are named after its certificate, and the agent can't edit that "
-            f"service's configuration: run the install command of {identity} for the service"
-        )
+    web_server = find_switchable_web_server(service, identity)
     if any(flags.answers.values()):
         raise Conflict("a web server's --certificate can't be combined with other answers: run two commands")
     enrollment = enrollments[identity]
-    previous = enrollments.get(service.identity)
-    if previous and not any(
-        is_name_covered(enrollment.names, name) or is_name_covered([name], new_name)
-        for name in previous.names
-        for new_name in enrollment.names
-    ):
-        raise Conflict(f"{identity} has none of the names of {service.identity}: choose another --certificate")
+    require_shared_name(enrollments, service.identity, identity)
     print(f"This switches the sites of {service.name} for which {identity} is valid:")
     print(describe_setting("certificate", service.identity, identity))
     request = InstallRequest(
-        url=host.url, pinned_key=host.tls.tls_pinned_key, web_server=web_server, replace=True, enrollment=enrollment
+        url=host.url,
+        pinned_key=host.tls.tls_pinned_key,
+        web_server=web_server,
+        replace=True,
+        keeps_other_key_type=True,
+        enrollment=enrollment,
     )
     setup_flags = SetupFlags(yes=flags.yes, dry_run=flags.dry_run)
     return run_install_command(

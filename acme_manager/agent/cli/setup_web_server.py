@@ -41,7 +41,7 @@ def ask_for_sites(facts: HostFacts, session: InstallSession, prompter: SettingPr
     server = _choose_web_server(request.web_server, prompter)
     session.request = replace(request, web_server=get_web_server_name(server) or NO_WEB_SERVER)
     build_state = partial(build_state_with_sites, facts, request.enrollment, server, replaces_exact=request.replace)
-    plan = plan_host(facts, build_state(replaces_other_key_type=request.replace))
+    plan = plan_host(facts, build_state(replaces_other_key_type=request.replace and not request.keeps_other_key_type))
     switch = next((switch for switch in plan.bindings.switches if switch.retained_certificates), None)
     if switch and prompter.is_interactive and not yes and _ask_to_replace_other_key_type(switch, prompter):
         return plan_host(facts, build_state(replaces_other_key_type=True))

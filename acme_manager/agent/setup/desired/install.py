@@ -1,4 +1,4 @@
-"""The desired states of the install command for a single certificate, and of `service change`."""
+"""The desired states of the install command for a single certificate."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from acme_manager.agent.setup.desired.model import Binding, DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
-from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.targets.remote.plan import plan_destination
@@ -50,14 +49,6 @@ def build_state_with_service(facts: HostFacts, enrollment: HostEnrollment, servi
     is_verified = isinstance(service, LocalTargetPlan) and bool(service.settings.check)
     replaced = facts.find_replaced_certificates(enrollment.names) if is_verified else ()
     return attrs.evolve(_build_install_state(enrollment, replaced, bindings=bindings), summary=[""], service=service)
-
-
-def build_state_with_changed_service(name: str, title: str, service: TargetPlan, *, local_key: str) -> DesiredState:
-    """Return the state in which a service has new settings. `local_key` is its key so far; empty for a destination."""
-    changes = [line for line in service.summary if line.startswith(CHANGE_MARK)]
-    description = "\n".join([f"the change of {name}, which was:", *changes])
-    command = ChangeMetadata(name=title, description=description, changed_service=local_key)
-    return DesiredState(command=command, service=service)
 
 
 def plan_target(request: TargetRequest) -> TargetPlan:

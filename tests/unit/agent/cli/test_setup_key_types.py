@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from acme_manager.agent.cli import setup_host
+from acme_manager.agent.cli.service_change import change_service
+from acme_manager.agent.cli.service_flags import ServiceChangeFlags
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from tests.unit.agent.cli.installing_host import InstallingHost
 
 
@@ -17,7 +23,7 @@ def fixture_host(tmp_path, monkeypatch, capsys):
 
 
 def list_served(host):
-    return [name for name in ("first", "second") if f"{name}.fullchain.pem" in host.sites.read_text()]
+    return [name for name in ("first", "second", "third") if f"{name}.fullchain.pem" in host.sites.read_text()]
 
 
 @pytest.mark.parametrize(("answer", "served"), [("", ["second"]), ("no", ["first", "second"])])
@@ -40,3 +46,12 @@ def test_unattended_command_keeps_both_until_it_gets_the_flag(host, monkeypatch,
     assert host.install("a.test", "--replace", name="second", key_type="rsa2048") == 0, host.output
     assert list_served(host) == ["second"]
     assert "Browsers get" not in host.output
+
+
+def test_change_of_one_certificate_keeps_the_other_key_type(host, monkeypatch):
+    assert host.install("a.test", name="second", key_type="rsa2048") == 0, host.output
+    assert host.install("a.test", "--web-server=none", name="third", key_type="rsa2048") == 0, host.output
+    enrollment = HostEnrollment("web", ["a.test"], {"issuer": "le", "domain": "a.test", "name": "third"}, "", "rsa2048")
+    monkeypatch.setattr(HostEnroller, "fetch_installed_enrollments", AsyncMock(return_value={"third": enrollment}))
+    assert change_service(host.places, "second", ServiceChangeFlags(certificate="third", yes=True)) == 0
+    assert list_served(host) == ["first", "third"]
