@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.setup.sites.switching import SiteSwitch
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
 from acme_manager.agent.web_config.model import ANY_ADDRESS
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -85,8 +86,8 @@ def _judge_name(
     ports = sorted({outcome.address[1] for outcome in outcomes if outcome in confirmed})
     if ports:
         label = "port" if len(ports) == 1 else "ports"
-        details = f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}"
-        return NameResult(name, NameStatus.SERVED, details + _describe_browser_choice(outcomes, new.file, confirmed))
+        place = f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}"
+        return NameResult(name, NameStatus.SERVED, _add_browser_choice(place, outcomes, new, confirmed))
     planned_ports = {outcome.address[1] for outcome in outcomes if outcome.gets_file(new.file)}
     if planned_ports == {0}:
         details = ": the site is configured, but has no TCP port to connect to. Test the site from a client."
@@ -100,19 +101,22 @@ def _judge_name(
     return _build_unserved_result(name, "the name has no site of its own, either with TLS or on port 80", server)
 
 
-def _describe_browser_choice(outcomes: Sequence[NameOutcome], file: Path, confirmed: Mapping[NameOutcome, str]) -> str:
-    """Return a further line if a name gets a certificate of the other key type beside the certificate in `file`."""
+def _add_browser_choice(
+    place: str, outcomes: Sequence[NameOutcome], new: NewCertificate, confirmed: Mapping[NameOutcome, str]
+) -> str:
+    """Return where the new certificate is served, and to whom if the name also gets the other key type."""
     for outcome in outcomes:
-        other = next((certificate for certificate in outcome.after if certificate.path != file), None)
+        other = next((certificate for certificate in outcome.after if certificate.path != new.file), None)
         if other is None or not confirmed.get(outcome):
             continue
         if confirmed[outcome] != other.algorithm:
-            return f"\n    Browsers get this certificate. Clients that support only {other.algorithm} get {other.path}."
+            return f"{place}\n    Browsers get this certificate. Clients with only {other.algorithm} get {other.path}."
         return (
-            f"\n    Browsers get the {other.algorithm} certificate {other.path} instead. To replace that certificate, "
-            "get a new install command, and end it with `sudo sh -s -- --replace`."
+            f" to clients with only {new.algorithm},{place}\n    Browsers get the {other.algorithm} certificate "
+            f"{other.path} instead. To replace that certificate, get a new install command, and end it with "
+            "`sudo sh -s -- --replace`."
         )
-    return ""
+    return place
 
 
 def _is_missing_over_ipv6(outcomes: Sequence[NameOutcome], file: Path) -> bool:
