@@ -11,7 +11,7 @@ import trio
 
 from acme_manager.agent.server.client import HostEnrollment, RenewalFailure, ServerClient
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
-from acme_manager.agent.setup.challenges.routes import format_manual_route
+from acme_manager.agent.setup.challenges.routes import advise_on_left_out_names, format_manual_route
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.common.errors import AcmeManagerError
@@ -70,14 +70,15 @@ def predict_renewal(
 
 
 def _describe_manual_route(route: RouteAddition, server_url: str) -> str:
-    """Return the lines for the user to add; empty if this host passes the challenges of all names to the server."""
+    """Return what the user has to change; empty if this host passes the challenges of all names to the server."""
     if not route.missing_names:
         return ""
     unrouted = find_unrouted_names(route.missing_names, route.change, _EXISTING_ROUTE_TIMEOUT_SECONDS)
     if not unrouted:
         return ""
-    has_relay = not (route.obstacle or route.failure)
-    return format_manual_route(route.server, unrouted, "" if has_relay else server_url)
+    if route.obstacle or route.failure:  # the host has no relay
+        return format_manual_route(route.server, unrouted, server_url)
+    return advise_on_left_out_names(route.server, route.change, sorted(unrouted))
 
 
 def fetch_renewal_failures(
@@ -111,7 +112,7 @@ def describe_renewal_failures(
         yield f"  - {failure.detail}"
         remedy = failure.remedy
         if failure.check == _HTTP01_CHECK and manual_route:
-            remedy = "add the following lines"
+            remedy = "give the site the challenge route, as follows"
         elif failure.check == _HTTP01_CHECK and has_route:
             remedy = _OTHER_MACHINE_ADVICE
         if remedy:

@@ -10,7 +10,7 @@ from acme_manager.agent.setup.apply.model import BindingResult
 from acme_manager.agent.setup.apply.routes import adding_route
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, enable_relay
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
-from acme_manager.agent.setup.challenges.routes import format_manual_route
+from acme_manager.agent.setup.challenges.routes import advise_on_left_out_names, format_manual_route
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
@@ -67,8 +67,9 @@ def add_order_routes(
         failures = find_unrouted_names(names)
     for result in results:
         unrouted = sorted(failures.keys() & list_order_route_names(result))
-        if unrouted and server and change and unrouted[0] in change.left_out:
-            result.failure = f"{change.left_out[unrouted[0]]}.\n{format_manual_route(server, unrouted)}"
+        left_out = [name for name in unrouted if change and name in change.left_out]
+        if server and change and left_out:
+            result.failure = advise_on_left_out_names(server, change, left_out)
         elif unrouted:
             result.failure = failures[unrouted[0]]
     return change.warnings if change else []

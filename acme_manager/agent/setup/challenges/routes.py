@@ -125,6 +125,13 @@ def _write_route(
     )
 
 
+def advise_on_left_out_names(server: WebServerDriver, change: WebServerConfigChange, names: Sequence[str]) -> str:
+    """Return why `plan_routes` has left out these names, with the lines to add if they are the fix."""
+    reasons = dict.fromkeys(f"{change.left_out[name]}." for name in names)
+    manual_names = [name for name in names if name in change.needs_manual_route]
+    return "\n".join([*reasons, format_manual_route(server, manual_names)] if manual_names else reasons)
+
+
 def format_manual_route(server: WebServerDriver, names: Collection[str], server_url: str = "") -> str:
     """Return the instructions for a route to the relay or, on a host without a relay, to the server at a URL.
 

@@ -126,3 +126,17 @@ def test_removal_of_migrated_sites_removes_their_routes(host):
     assert (host.list_routed_sites(), host.list_sockets()) == ({"a.test"}, ["LOOPBACK"])
     host.remove("le/a.test")
     assert (host.sites.read_text(), host.list_sockets()) == (original, [])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_migration", [False, True])
+def test_include_line_is_not_advised_for_a_site_that_it_would_break(host, is_migration):
+    site = "server {\n  listen 80;\n  server_name ~^(a)[.]test$;\n  return 301 https://$1.test/;\n}\n"
+    host.sites.write_text("")
+    host.add_site("a.test", file=host.add_lineage("a.test"))
+    host.sites.write_text(site + host.sites.read_text().replace("  listen 80;\n", ""))
+    host.unrouted = {"a.test": "status 301"}
+    host.server.renewal_failures = {"a.test": [NOT_REACHED]}
+    assert (host.migrate() if is_migration else host.install("a.test")) == 3, host.output
+    assert "named captures" in host.output.rpartition("renewal test for a.test has failed")[2]
+    assert "must forward" not in host.output
