@@ -105,10 +105,15 @@ class Host:
 
     async def reset(self, web_server: WebServer) -> None:
         """Become a new host with this web server's files, on which the agent has never run."""
+        await self.forget_agent(get_host_name(web_server))
         exit_code, output = await self.run(
-            f"rm -rf {_AGENT_FILES}; mkdir /etc/acme-manager; hostname {get_host_name(web_server)}; "
             f"mount --bind {web_server.folder}/conf {web_server.packaged_main_file.parent}"
         )
+        assert exit_code == 0, output
+
+    async def forget_agent(self, host_name: str) -> None:
+        """Become a host with this name, on which the agent has never run."""
+        exit_code, output = await self.run(f"rm -rf {_AGENT_FILES}; mkdir /etc/acme-manager; hostname {host_name}")
         assert exit_code == 0, output
 
     async def start(self, web_server: WebServer) -> str:
@@ -125,8 +130,11 @@ class Host:
 
 
 @asynccontextmanager
-async def open_host(parent: Path, agent_source: SourceTree) -> AsyncIterator[Host]:
-    """Yield a host whose agent is forked from a preloaded process. All processes of the host end with the block."""
+async def open_host(parent: Path, agent_source: SourceTree, *, preload: str = "") -> AsyncIterator[Host]:
+    """Yield a host whose agent is forked from a preloaded process, which first runs the Python code `preload`.
+
+    All processes of the host end with the block.
+    """
     folder = new_folder(parent, "host")
     unshare = ("unshare", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc")
     program = Program(argv=(*unshare, "sh", "-ec", _BOOT_SCRIPT), folder=folder)
@@ -134,7 +142,7 @@ async def open_host(parent: Path, agent_source: SourceTree) -> AsyncIterator[Hos
     try:
         await program.ready(trio.Path(folder / "booted").stat)
         init_pid = int(await trio.Path(f"/proc/{program.pid}/task/{program.pid}/children").read_text())
-        imports = _AGENT_IMPORTS.format(source=str(agent_source.folder))
+        imports = _AGENT_IMPORTS.format(source=str(agent_source.folder)) + preload
         # As an orphan of the host, the preloaded process is reaped there, and can't delay the end of the namespace.
         via = (*_build_enter_command(init_pid), "env", "-C", str(THIS_CHECKOUT.folder), "setsid", "--fork")
         with preloaded(folder, CLIENT, imports, via=via) as agent_program:

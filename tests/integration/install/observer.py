@@ -94,7 +94,7 @@ class Observer:
             connection = stack.enter_context(socket.create_connection(address, WAIT_TIMEOUT_SECONDS))
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if visit.client is Client.HTTP:
-                return Answer(_request_page(connection, visit.name))
+                return Answer(request_page(connection, visit.name))
             if self._has_proxy_protocol:
                 connection.sendall(_PROXY_HEADER)
             context = self._contexts[visit.client, validates]
@@ -105,7 +105,7 @@ class Observer:
             except ssl.SSLError:
                 return Answer(is_handshake_refused=True)
             serial = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True)).serial_number
-            return Answer(_request_page(tls, visit.name), serial, is_trusted=validates)
+            return Answer(request_page(tls, visit.name), serial, is_trusted=validates)
         return Answer()
 
 
@@ -123,7 +123,7 @@ def _list_visits(scenario: Scenario) -> Iterator[Visit]:
             yield Visit(listener, name.replace("*", UNKNOWN_LABEL), client)
 
 
-def _request_page(connection: socket.socket, name: str) -> str:
+def request_page(connection: socket.socket, name: str) -> str:
     connection.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n".encode())
     with HTTPResponse(connection) as response:
         response.begin()
