@@ -64,6 +64,10 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
     before = facts.config
     if before:
         forget_released_sites(before, plan.restoration.edits, desired.identity_without_sites)
+        # Without a remaining entry, the agent deletes no files, and would later report the removal as a mistake.
+        if desired.keeps_retired_files or not plan.retirement.remaining:
+            for identity in plan.retirement.removed:
+                forget_removed_entry(before.common, identity)
     for path, text in desired.agent_files.items():
         if text is None:
             path.unlink(missing_ok=True)
@@ -74,9 +78,6 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
     if before and after:
         notices = restore_service_permissions(before, after, _merge_saved_permissions(desired))
         trio.run(follow_moved_destinations, before, after)
-        if desired.keeps_retired_files:
-            for identity in plan.retirement.removed:
-                forget_removed_entry(before.common, identity)
     _close_outdated_install_request(Journal(places), desired, before, after)
     if desired.undone:
         _restart_or_stop_agent(places, desired)

@@ -24,6 +24,7 @@ from acme_manager.agent.setup.apply import services as applied_services
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.targets import local, local_owners
+from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.installation.files import FLAGS_VARIABLE
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.harness import Host, host
@@ -393,6 +394,18 @@ def test_removal_ends_the_access_that_its_undo_needs(machine: Machine, host: Hos
     host.server.released.clear()
     machine.run("setup --undo --yes")
     assert machine.config == before
+
+
+def test_agent_forgets_the_entries_of_an_undone_first_setup(machine: Machine) -> None:
+    places = AgentInstallation(machine.root)
+    common = places.load_config(pull_only=True).common
+    config = machine.config
+    places.config.unlink()
+    with record_agent_files(places, places.config, was_enabled=True):
+        places.config.write_text(config)
+    assert trio.run(open_state_file, common).entries.keys() == {"www", "other"}
+    machine.run("setup --undo --yes")
+    assert not trio.run(open_state_file, common).entries
 
 
 def test_undo_ends_the_access_unless_another_entry_has_the_certificate(machine: Machine, host: Host) -> None:
