@@ -150,3 +150,5 @@ class _PlanRunner:
             keys = {record.metadata.changed_service for record in self._desired.undone}
             facts = HostFacts(self._places)
             self._result.are_restored_services_verified = verify_restored_services(facts, keys, self._output)
+            if self._plan.retirement.removed and not self._places.has_systemd_service:  # or else its restart reports
+                HostEnroller.for_enrolled_host(self._places).run_agent_once()

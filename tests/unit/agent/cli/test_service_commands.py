@@ -408,6 +408,18 @@ def test_agent_forgets_the_entries_of_an_undone_first_setup(machine: Machine) ->
     assert not trio.run(open_state_file, common).entries
 
 
+def test_undo_reports_a_removed_entry_on_a_host_without_systemd(machine: Machine, host: Host) -> None:
+    places = AgentInstallation(machine.root)
+    config = machine.config
+    places.config.write_text(config.replace("  - install: other\n", ""))
+    with record_agent_files(places, places.config, was_enabled=True):
+        places.config.write_text(config)
+    host.server.reports.clear()
+    machine.run("setup --undo --yes")
+    assert "www.example.com" in str(host.server.reports[-1])
+    assert "other.example.com" not in str(host.server.reports[-1])
+
+
 def test_undo_ends_the_access_unless_another_entry_has_the_certificate(machine: Machine, host: Host) -> None:
     places = AgentInstallation(machine.root)
     places.config.write_text(machine.config.replace("  - install: other\n", ""))
