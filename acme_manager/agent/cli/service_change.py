@@ -11,6 +11,7 @@ from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NOTHING_CHANGED,
     confirm,
+    lock_setup,
     print_lines,
     print_plan,
     print_port_80_conflict,
@@ -57,6 +58,11 @@ from acme_manager.domain.targets.model import Target, TargetGroup
 
 def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFlags) -> int:
     """Change the answers that the flags give, or ask for each answer. Return the exit code. Raises AcmeManagerError."""
+    with lock_setup(places, is_dry_run=flags.dry_run):
+        return _change_service(places, name, flags)
+
+
+def _change_service(places: AgentInstallation, name: str, flags: ServiceChangeFlags) -> int:
     config = places.load_config(pull_only=True)
     service = find_service(config, name, includes_unlisted=True)
     if isinstance(service, TrustExport):

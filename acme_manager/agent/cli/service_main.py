@@ -16,7 +16,6 @@ from acme_manager.agent.cli.service_flags import (
 )
 from acme_manager.agent.cli.service_list import list_services
 from acme_manager.agent.cli.service_remove import remove_service
-from acme_manager.agent.cli.setup_dialogue import lock_setup
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
 from acme_manager.common.cli.commands import ParsedCommandLine
@@ -45,14 +44,10 @@ def _run_subcommand(invocation: ParsedCommandLine) -> int:
             return list_services(_find_installation(list_flags), names, as_json=list_flags.json)
         case "change":
             change_flags = _parse_flags(ServiceChangeFlags, invocation)
-            places = _find_installation(change_flags)
-            with lock_setup(places, is_dry_run=change_flags.dry_run):
-                return change_service(places, names[0], change_flags)
+            return change_service(_find_installation(change_flags), names[0], change_flags)
         case _:
             remove_flags = _parse_flags(ServiceRemoveFlags, invocation)
-            places = _find_installation(remove_flags)
-            with lock_setup(places, is_dry_run=remove_flags.dry_run):
-                return remove_service(places, names[0], remove_flags)
+            return remove_service(_find_installation(remove_flags), names[0], remove_flags)
 
 
 def _parse_flags(flags_class: type[FlagsT], invocation: ParsedCommandLine) -> FlagsT:

@@ -6,6 +6,7 @@ from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.setup_dialogue import (
     NOTHING_CHANGED,
     confirm_restoration,
+    lock_setup,
     print_agent_problems,
     print_lines,
     print_plan,
@@ -22,6 +23,11 @@ from acme_manager.common.cli.prompts import SettingPrompter
 
 def remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFlags) -> int:
     """Remove a service or destination after the user confirms, and return the exit code. Raises AcmeManagerError."""
+    with lock_setup(places, is_dry_run=flags.dry_run):
+        return _remove_service(places, name, flags)
+
+
+def _remove_service(places: AgentInstallation, name: str, flags: ServiceRemoveFlags) -> int:
     previous_config = places.load_config(pull_only=False)
     facts = HostFacts(places)
     plan = plan_host(facts, build_state_without_service(facts, name, force=flags.force))

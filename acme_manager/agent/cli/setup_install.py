@@ -146,7 +146,7 @@ def _print_result(session: InstallSession, plan: HostPlan, result: HostResult) -
     if outlook.needs_manual_route or not target_result.is_complete:
         return EXIT_NOT_SERVED
     if not outlook.has_failed:
-        print_lines(advise_stopping(plan.desired.superseded))
+        print_lines(advise_stopping(plan.desired.replaced_certificates))
     session.finish()
     return 0
 

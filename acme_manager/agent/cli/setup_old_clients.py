@@ -22,13 +22,13 @@ def stop_old_clients(places: AgentInstallation, prompter: SettingPrompter, flags
     stops = plan.renewals.stops
     if not stops.stops:
         print("Nothing to stop: certbot, acme.sh and lego renew no certificate for a name of the agent's certificates.")
-    if plan.is_empty:
-        return 0
+        if plan.is_empty:
+            return 0
     print_plan(plan)
     print(f"\nSearched: the local ports, {', '.join(SEARCHED_PLACES)}. Copies on other machines can't be found.")
-    if flags.dry_run or not (stops.automatic_stops or plan.renewals.resumed_files):
+    if flags.dry_run or plan.is_empty:
         print(NOTHING_CHANGED)
-    elif confirm(prompter, "Change certbot's renewals as listed?", assume_yes=flags.yes):
+    elif confirm(prompter, "Make the listed changes?", assume_yes=flags.yes):
         apply_plan(facts, plan, print_lines)
         if stops.automatic_stops:
             print("To resume the renewals, run `sudo acme-manager-client setup --undo`.")

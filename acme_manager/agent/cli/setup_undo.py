@@ -23,7 +23,6 @@ from acme_manager.agent.setup.installation.service_lookup import (
     describe_abandoned_destination,
     describe_abandoned_files,
 )
-from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -46,7 +45,7 @@ def undo_setups(places: AgentInstallation, prompter: SettingPrompter, flags: Set
         print_lines(f"\n{notice}" for notice in _describe_abandoned_targets(previous_config, config))
     _print_agent_state(places, undo)
     _print_remaining_commands(undo)
-    print_lines(f"\n{step}" for step in describe_manual_resumption(plan.renewals.needed_files))
+    print_lines(f"\n{step}" for step in plan.renewals.manual_steps)
     if undo.uninstalls_package:
         uninstall_agent_package(places)
     return 0 if result.are_restored_services_verified else EXIT_NOT_SERVED

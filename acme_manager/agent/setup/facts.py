@@ -14,22 +14,28 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, explain_unavailable_relay, is_relay_enabled
-from acme_manager.agent.setup.challenges.routes import find_http_web_server
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry, choose_entry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.readers import FileReaders
-from acme_manager.agent.setup.inventory.renewals import find_replaced_certificates, is_stopped_certbot_renewal
+from acme_manager.agent.setup.inventory.renewals import (
+    describe_manual_resumption,
+    find_replaced_certificates,
+    is_stopped_certbot_renewal,
+)
 from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.journal.changes import ChangeRecord
 from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.old_clients import StopPlan, examine_stops, list_valid_names
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerDriver, read_text_losslessly
+from acme_manager.agent.setup.sites.switching import AgentConfigs, SiteSwitch, render_agent_configs
+from acme_manager.agent.setup.web_server_facts import WebServerFacts
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, read_text_losslessly
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
 
@@ -45,6 +51,8 @@ class HostFacts:
 
     def __init__(self, places: AgentInstallation, tls: AgentFlags | None = None) -> None:
         self.places = places
+        self.web_servers = WebServerFacts(places)
+        self.now = SystemClock().now()
         self._tls = tls or AgentFlags()
         self._examine_stops = cache(self._read_stops)
 
@@ -57,6 +65,11 @@ class HostFacts:
     def migrations(self) -> Mapping[str, MigrationRequest]:
         """The journal's migrations, by ID."""
         return Journal(self.places).index_migrations()
+
+    @cached_property
+    def pending_releases(self) -> Collection[str]:
+        """The removed entries whose access a killed command has not given up."""
+        return Journal(self.places).list_pending_releases()
 
     @cached_property
     def was_package_installed_by_script(self) -> bool:
@@ -112,11 +125,6 @@ class HostFacts:
         return TrustStore(read_trusted_roots(self.common.certificate_dir))
 
     @cached_property
-    def http_server(self) -> WebServerDriver | None:
-        """The web server that listens on port 80."""
-        return find_http_web_server()
-
-    @cached_property
     def relay_sockets(self) -> Collection[RelaySocket]:
         """The relay's sockets that a setup has enabled."""
         return {socket for socket in RelaySocket if is_relay_enabled(self.places, socket)}
@@ -133,6 +141,21 @@ class HostFacts:
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for a certificate."""
         return choose_entry(self.places, enrollment)
+
+    def render_configs(self, identities: Sequence[str], switches: Sequence[SiteSwitch]) -> AgentConfigs:
+        """Return the agent's configuration with the entries of some switches, or else with plain entries."""
+        if switches:
+            return render_agent_configs(self.places, switches)
+        config = self.places.render_config_with_certificates([{"install": identity} for identity in identities], {})
+        return AgentConfigs(initial=config, fallback=config, final=config)
+
+    def has_file(self, file: str) -> bool:
+        """Return True if a file exists."""
+        return Path(file).exists()
+
+    def list_manual_resumptions(self, renewal_files: Sequence[str]) -> Sequence[str]:
+        """Return what the user has to do for the renewals that no command can resume."""
+        return list(describe_manual_resumption(renewal_files))
 
     def can_download(self, identity: str) -> bool:
         """Return True if the server gives this host a certificate for an entry."""

@@ -119,7 +119,7 @@ def examine_stops(places: AgentInstallation, survey: HostSurvey, certificates: S
         obstacles = [
             *(f"Port {port} serves the certificate." for port in ports.by_file.get(certificate.file, ())),
             *search.readers,
-            *(f"Other readers are unknown, because {timeout}." for timeout in search.timeouts),
+            *(f"Other readers are unknown, because {problem}." for problem in search.problems),
         ]
         warnings = [
             f"{user.location} still names the old files, but no site includes that file. Change its paths before you "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import attrs
 import trio
@@ -23,7 +23,6 @@ from acme_manager.agent.setup.targets.remote.moves import follow_moved_destinati
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import forget_web_sites
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.installation.host_commands import run_host_command
 
@@ -32,27 +31,34 @@ from acme_manager.common.installation.host_commands import run_host_command
 class AccessRelease:
     """The end of the host's access to the certificates of the removed entries."""
 
-    retirement: Retirement
+    journal: Journal
+    identities: Collection[str]
     access: HostAccess | None = None
     obstacle: str = ""
 
     @classmethod
     def prepare(cls, facts: HostFacts, retirement: Retirement) -> AccessRelease:
-        """Read the credentials that the release needs."""
+        """Read the credentials that the release needs, and note the release in the journal. Raises OSError."""
+        release = cls(journal=Journal(facts.places), identities=retirement.released)
+        if not retirement.released:
+            return release
+        release.journal.save_pending_releases(retirement.released)
         try:
-            access = facts.load_access() if retirement.removed else None
+            return attrs.evolve(release, access=facts.load_access(), obstacle=retirement.access_obstacle)
         except AcmeManagerError as error:
-            return cls(retirement=retirement, obstacle=str(error))
-        return cls(retirement=retirement, access=access, obstacle=retirement.access_obstacle)
+            return attrs.evolve(release, obstacle=str(error))
 
-    def release(self) -> Sequence[str]:
-        """End the access, and return the lines to print, also for a failure."""
-        removed = self.retirement.removed
-        if not removed:
-            return []
-        if self.access and not self.obstacle:
-            return ["", trio.run(self.access.release, removed, self.retirement.remaining or ())]
-        return ["", describe_remaining_access(self.access.token_id if self.access else "TOKEN", removed, self.obstacle)]
+    def release(self, remaining: Collection[str]) -> Sequence[str]:
+        """End the access, except for the `remaining` entries. Return the lines to print, also for a failure."""
+        identities = set(self.identities).difference(remaining)
+        lines = []
+        if identities and self.access and not self.obstacle:
+            lines = ["", trio.run(self.access.release, identities, remaining)]
+        elif identities:
+            token_id = self.access.token_id if self.access else "TOKEN"
+            lines = ["", describe_remaining_access(token_id, identities, self.obstacle)]
+        self.journal.save_pending_releases(())
+        return lines
 
 
 def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
@@ -69,10 +75,7 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
             for identity in plan.retirement.removed:
                 forget_removed_entry(before.common, identity)
     for path, text in desired.agent_files.items():
-        if text is None:
-            path.unlink(missing_ok=True)
-        else:
-            write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
+        places.write_own_file(path, text)
     after = HostFacts(places).config
     notices: Sequence[str] = []
     if before and after:

@@ -11,14 +11,13 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
 
 
 def install_certificate_files(host: HostEnroller, entries: Sequence[EnrolledEntry], config: str) -> AgentRunResult:
     """Write the agent's configuration, and have the agent install the certificates' files. Raises Conflict."""
-    write_config_file_atomically(host.places.config, config.encode())
+    host.places.write_config(config)
     # No site can serve a certificate that has no files yet.
     unconfigured = [entry.identity for entry in entries if not any(map(Path.exists, entry.files))]
     # The setup of an existing destination delivers next, and each delivery may restart the device.

@@ -40,7 +40,6 @@ from acme_manager.agent.setup.sites.name_results import list_name_results, list_
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import OrderState
 
@@ -209,7 +208,7 @@ class Deployment:
 
     def _record_site_edits(self, records: ExitStack, result: BindingResult) -> None:
         order = result.binding.order
-        superseded = order.candidate.renewals if order else self._plan.desired.superseded
+        replaced = order.candidate.renewals if order else self._plan.desired.replaced_certificates
         for switch in result.plan.switches:
             records.enter_context(
                 self._recorder.recording_site_edits(
@@ -217,7 +216,7 @@ class Deployment:
                     switch.change.undoable_edits,
                     name=result.binding.enrollment.title,
                     certificate_files=switch.certificate.paths,
-                    renewal_files=list_renewal_files(superseded),
+                    renewal_files=list_renewal_files(replaced),
                 )
             )
 
@@ -225,7 +224,7 @@ class Deployment:
         self, config: str, results: Sequence[BindingResult], confirmed: Mapping[NameOutcome, str] | None
     ) -> None:
         """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback."""
-        write_config_file_atomically(self._places.config, config.encode())
+        self._places.write_config(config)
         for switch in (switch for result in results if result.binding.order is None for switch in result.plan.switches):
             left_out = switch.certificate.names
             if confirmed is not None:
@@ -284,6 +283,10 @@ class Deployment:
             self._output([f"\nThe challenge route was not added: {error}"])
         else:
             self._result.route = attrs.evolve(route, change=change)
+            for result in results:
+                routed_names = [name for name in list_names_to_route(result.plan) if name not in change.left_out]
+                result.record = replace(result.record, routed_names=tuple(routed_names))
+            self._save_bindings()
             self._output(warning for warning in change.warnings if warning not in self._planned_route_warnings)
 
     def _run_step(self, step: _Step, results: Sequence[BindingResult]) -> None:

@@ -11,7 +11,6 @@ from acme_manager.agent.setup.apply.model import BindingResult
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.journal.changes import index_migration_bindings
-from acme_manager.common.config.writing import write_config_file_atomically
 
 
 def remove_unused_entries(facts: HostFacts, migration_id: str, failed: Sequence[BindingResult]) -> bool:
@@ -32,7 +31,7 @@ def remove_unused_entries(facts: HostFacts, migration_id: str, failed: Sequence[
     for identity in existing:
         editor = ConfigEditor.load(places)
         editor.remove_item(editor.locate_entry(identity))
-        write_config_file_atomically(places.config, editor.text.encode())
+        places.write_config(editor.text)
     for identity in removed if places.config.exists() else ():
         forget_removed_entry(config.common, identity)
     is_empty = len(existing) == len(config.certificates) and not config.trust_exports

@@ -29,7 +29,7 @@ def list_order_route_names(result: BindingResult) -> Sequence[str]:
 def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, result: BindingResult) -> str:
     """Return why the host can't route the challenges of an order, and what to do instead; empty if the host can."""
     names = list_order_route_names(result)
-    server = facts.http_server
+    server = facts.web_servers.on_port_80
     obstacle = facts.explain_unavailable_relay(RelaySocket.LOOPBACK if server else RelaySocket.PUBLIC) if names else ""
     if not obstacle:
         return ""
@@ -49,7 +49,7 @@ def add_order_routes(
 
     Raises AcmeManagerError and OSError.
     """
-    server = facts.http_server
+    server = facts.web_servers.on_port_80
     orders = [result.binding.order for result in results if result.binding.order]
     if not (server or all(order.may_use_port_80 for order in orders)):
         raise Conflict("no web server listens on port 80 any more: start the web server")
@@ -72,4 +72,7 @@ def add_order_routes(
             result.failure = advise_on_left_out_names(server, change, left_out)
         elif unrouted:
             result.failure = failures[unrouted[0]]
+        else:
+            result.record = replace(result.record, routed_names=tuple(list_order_route_names(result)))
+    save_bindings()
     return change.warnings if change else []

@@ -19,7 +19,6 @@ from acme_manager.agent.setup.challenges.routes import has_route, plan_routes
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding
 from acme_manager.agent.setup.plan.routes import RoutesPlan, describe_failed_removal
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption
@@ -71,19 +70,18 @@ def add_route_if_working(
     return change
 
 
-def restore_route(places: AgentInstallation, binding: RecordedBinding, interruption: Interruption) -> Sequence[str]:
-    """Give the certificate of an undone removal its route or port 80 again. Return a warning after a failure."""
+def add_missing_routes(places: AgentInstallation, routes: RoutesPlan, interruption: Interruption) -> Sequence[str]:
+    """Give installed certificates the route or the port 80 that they have lost. Return a warning after a failure."""
     try:
-        host = HostEnroller.for_enrolled_host(places)
-        if binding.route_listener == PUBLIC_RELAY:
-            enable_relay(host, RelaySocket.PUBLIC)
-        else:
-            names = [name for name in binding.names if not name.startswith("*.")]
-            add_route_if_working(host, WEB_SERVERS[binding.route_listener], names, interruption)
+        if routes.missing:
+            host = HostEnroller.for_enrolled_host(places)
+            add_route_if_working(host, routes.missing.server, routes.missing.names, interruption)
+        if routes.opens_port_80:
+            enable_relay(HostEnroller.for_enrolled_host(places), RelaySocket.PUBLIC)
     except (AcmeManagerError, OSError) as error:
         return [
-            f"\nWarning: the challenge route for {binding.identity} could not be restored: {error}\n"
-            "Fix the cause, and run a new install command for that certificate."
+            f"\nWarning: the challenge route could not be restored, so renewals may fail: {error}\n"
+            "Fix the cause, and run a new install command for one of the certificates."
         ]
     return []
 

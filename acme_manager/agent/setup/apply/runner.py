@@ -16,7 +16,7 @@ from acme_manager.agent.setup.apply.agent_files import AccessRelease, write_agen
 from acme_manager.agent.setup.apply.deployment import Deployment
 from acme_manager.agent.setup.apply.migration_undo import undo_migrations
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
-from acme_manager.agent.setup.apply.routes import remove_routes, restore_route
+from acme_manager.agent.setup.apply.routes import add_missing_routes, remove_routes
 from acme_manager.agent.setup.apply.services import verify_restored_services
 from acme_manager.agent.setup.apply.sites import restore_sites
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, disable_relay
@@ -31,10 +31,11 @@ from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resu
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.plan.description import summarize_routes
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
-from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError, Conflict
 
 
 def apply_plan(facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None = None) -> HostResult:
@@ -50,7 +51,7 @@ def list_recorded_files(places: AgentInstallation, desired: DesiredState) -> Seq
     paths = list(desired.agent_files)
     if desired.bindings or desired.service:
         paths.append(places.config)
-    if desired.command and not desired.command.description:  # only install commands and migrations enroll the host
+    if desired.command and desired.command.enrolls_host:
         paths += [places.token, places.defaults]
     if desired.service:
         paths += desired.service.own_files
@@ -68,21 +69,26 @@ class _PlanRunner:
         self._output = output
         self._session = session
         self._journal = Journal(facts.places)
-        command = plan.desired.command
-        self._recorder = CommandRecorder(self._journal, self._complete_metadata(command)) if command else None
+        self._recorder: CommandRecorder | None = None
         self._result = HostResult()
 
     def run(self) -> HostResult:
-        access = AccessRelease.prepare(self._facts, self._plan.retirement)  # before the token is deleted
+        self._journal.require_lock()
+        if HostFacts(self._places).config_text != self._facts.config_text:
+            raise Conflict(f"{self._places.config} has changed since the plan was made: run the command again")
+        command = self._desired.command
+        self._recorder = CommandRecorder(self._journal, self._complete_metadata(command)) if command else None
         with self._recorder.recording() if self._recorder else nullcontext():
             self._deploy()
             with defer_interruption() as interruption:
                 self._output(restore_sites(self._facts, self._plan, self._recorder, interruption))
                 self._change_renewals(self._plan.renewals)
+                access = AccessRelease.prepare(self._facts, self._plan.retirement)  # before the token is deleted
                 self._output(write_agent_files(self._facts, self._plan))
-                self._apply_consequences(interruption)
+                remaining = self._apply_consequences(interruption).retirement.remaining
                 self._output(undo_migrations(self._facts, self._desired.undone))
-                self._output(access.release())  # last, as the server finds a migration's certificates by their grants
+                # Last, because the server finds a migration's certificates by their grants.
+                self._output(access.release(remaining or ()))
                 self._journal.delete_changes(self._desired.undone)
         self._verify()
         return self._result
@@ -95,7 +101,7 @@ class _PlanRunner:
             own=[str(path) for path in list_recorded_files(self._places, self._desired)],
             was_enabled=is_agent_service_enabled(self._places),
             permissions=read_service_permissions(config) if config and self._session else {},
-            renewal_files=list_renewal_files(self._desired.superseded),
+            renewal_files=list_renewal_files(self._desired.replaced_certificates),
         )
 
     def _deploy(self) -> None:
@@ -114,20 +120,22 @@ class _PlanRunner:
             if RelaySocket.PUBLIC in plan_host(facts, DesiredState()).routes.closed_sockets:
                 disable_relay(self._places, RelaySocket.PUBLIC)
 
-    def _apply_consequences(self, interruption: Interruption) -> None:
-        """Observe the host again, and make the changes that follow from what is in use now."""
-        for binding in self._plan.routes.returning:
-            self._output(restore_route(self._places, binding, interruption))
-        facts = HostFacts(self._places)
+    def _apply_consequences(self, interruption: Interruption) -> HostPlan:
+        """Observe the host again, make the changes that follow from what is in use now, and return their plan."""
+        facts = HostFacts(self._places, self._session.host.tls if self._session else None)
         replaced = [*self._plan.renewals.reclaimed, *self._list_migrated_renewals()]
-        plan = plan_host(facts, DesiredState(undone=self._desired.undone, replaced_renewals=replaced))
+        plan = plan_host(facts, DesiredState(undone=self._desired.undone, renewals_to_stop_for_port_80=replaced))
         self._output(plan.routes.warnings)
         self._result.port_80_competitors = plan.routes.port_80_competitors
-        if plan.is_empty:
-            return
         self._output(plan.renewals.stops.describe())
+        if plan.is_empty:
+            return plan
         self._change_renewals(plan.renewals)
+        announced = set(summarize_routes(self._plan.routes))
+        self._output(line for line in summarize_routes(plan.routes) if line not in announced)
         self._output(remove_routes(facts, plan.routes, interruption))
+        self._output(add_missing_routes(self._places, plan.routes, interruption))
+        return plan
 
     def _list_migrated_renewals(self) -> Sequence[ClientCertificate]:
         orders = (result.binding.order for result in self._result.bindings if result.is_complete)

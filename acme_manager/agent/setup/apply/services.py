@@ -21,14 +21,14 @@ from acme_manager.agent.setup.targets.local import START_WAIT_SECONDS, deploy_an
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetResult
 from acme_manager.agent.setup.targets.trust import deploy_trust_export
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.common.config.writing import write_config_file_atomically
+from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 
 
 def apply_target_plan(plan: TargetPlan, places: AgentInstallation, interruption: Interruption) -> TargetResult:
     """Apply a plan. After an error, the agent's files are restored. Raises AcmeManagerError and OSError."""
     interruption.check()
     before = places.load_config(pull_only=True)
-    with _restoring_on_error([places.config, *plan.own_files]):
+    with _restoring_on_error(places, [places.config, *plan.own_files]):
         result = plan.apply(interruption)
     advice = describe_unused_certificates(before, places.load_config(pull_only=True))
     return attrs.evolve(result, lines=[*result.lines, *advice])
@@ -56,14 +56,11 @@ def verify_restored_services(facts: HostFacts, keys: Collection[str], output: Ou
 
 
 @contextmanager
-def _restoring_on_error(paths: Sequence[Path]) -> Iterator[None]:
-    contents = {path: path.read_bytes() for path in paths if path.exists()}
+def _restoring_on_error(places: AgentInstallation, paths: Sequence[Path]) -> Iterator[None]:
+    texts = {path: read_text_losslessly(path) if path.exists() else None for path in paths}
     try:
         yield
     except BaseException:
-        for path in paths:
-            if path in contents:
-                write_config_file_atomically(path, contents[path])
-            else:
-                path.unlink(missing_ok=True)
+        for path, text in texts.items():
+            places.write_own_file(path, text)
         raise

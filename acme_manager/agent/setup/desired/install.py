@@ -67,4 +67,6 @@ def plan_target(request: TargetRequest) -> TargetPlan:
 def _build_install_state(
     enrollment: HostEnrollment, replaced: Sequence[ClientCertificate], *, bindings: Sequence[Binding]
 ) -> DesiredState:
-    return DesiredState(command=ChangeMetadata(name=enrollment.title), bindings=bindings, superseded=replaced)
+    return DesiredState(
+        command=ChangeMetadata(name=enrollment.title), bindings=bindings, replaced_certificates=replaced
+    )

@@ -51,13 +51,13 @@ class DesiredState:
     command: ChangeMetadata | None = None  # for the journal; None: the change can't be undone
     summary: Sequence[str] = ()  # what the command means, for the confirmation
     bindings: Sequence[Binding] = ()
-    superseded: Sequence[ClientCertificate] = ()  # of other clients, which keep renewing them for an undo
+    replaced_certificates: Sequence[ClientCertificate] = ()  # of other clients, which keep renewing them for an undo
     service: TargetPlan | None = None  # a service or destination to add or change
     agent_files: Mapping[Path, str | None] = attrs.field(factory=dict)  # None deletes a file
     keeps_retired_files: bool = False  # otherwise the agent deletes the files of removed entries
     identity_without_sites: str = ""  # of the entry whose web server is removed as a service
     restored: Sequence[ChangeRecord] = ()  # whose sites get their original state, the most recent first
     undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first
-    stopped_renewals: Sequence[ClientCertificate] = ()
-    replaced_renewals: Sequence[ClientCertificate] = ()  # are stopped only if they compete for port 80
+    renewals_to_stop: Sequence[ClientCertificate] = ()
+    renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored

@@ -15,5 +15,5 @@ def build_state_without_old_renewals(facts: HostFacts) -> DesiredState:
     names = format_truncated_name_list([stop.certificate.name for stop in stops])
     return DesiredState(
         command=ChangeMetadata(name=names, description=f"the stop of certbot's renewals of {names}"),
-        stopped_renewals=replaced,
+        renewals_to_stop=replaced,
     )

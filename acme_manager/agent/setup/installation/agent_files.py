@@ -35,7 +35,12 @@ from acme_manager.common.installation.files import (
 )
 from acme_manager.common.net.proxy_config import get_proxy_variables, select_proxy_for_url
 from acme_manager.common.portable.server_url import API_PATH, normalize_server_url
-from acme_manager.common.util.files import ChildPathDescriptor, read_text_file, write_text_atomically
+from acme_manager.common.util.files import (
+    ChildPathDescriptor,
+    open_for_atomic_replace,
+    read_text_file,
+    write_text_atomically,
+)
 from acme_manager.domain.hosts.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     WebServerSnippet,
@@ -77,6 +82,7 @@ class AgentInstallation:
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
     destination_logins = ChildPathDescriptor("etc/acme-manager/destinations")  # passwords and host keys; root only
     journal = ChildPathDescriptor(f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}")
+    last_written_config = ChildPathDescriptor(f"etc/acme-manager/{SETUP_RECORDS_FOLDER_NAME}/last-written-config")
 
     @property
     def has_systemd_service(self) -> bool:
@@ -91,6 +97,26 @@ class AgentInstallation:
         existing_dir = next(folder for folder in self.config.parents if folder.exists())
         if not os.access(existing_dir, os.W_OK):
             raise Conflict(f"{existing_dir} {NOT_WRITABLE_MESSAGE}")
+
+    def write_config(self, text: str) -> None:
+        """Replace the agent's configuration. Raises OSError.
+
+        The journal first gets a copy, with which the next command can tell a killed command's lines from later edits.
+        """
+        content = text.encode("utf-8", "surrogateescape")
+        if self.journal.is_dir():
+            with open_for_atomic_replace(self.last_written_config) as file:
+                file.write(content)
+        write_config_file_atomically(self.config, content)
+
+    def write_own_file(self, path: Path, text: str | None) -> None:
+        """Give one of the agent's files a text. None deletes the file. Raises OSError."""
+        if text is None:
+            path.unlink(missing_ok=True)
+        elif path.absolute() == self.config.absolute():
+            self.write_config(text)
+        else:
+            write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
 
     def read_existing_api_token(self) -> str:
         """Return the agent's existing API token, or an empty string if there is none yet. Raises Conflict."""

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from acme_manager.agent.host.service_config import is_autorenew_enabled
 from acme_manager.agent.setup.inventory.jobs import Hook, ScheduledJob, describe_hooks, list_renewal_scripts
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
@@ -52,11 +53,6 @@ def read_certificates(
         for renewal_file in list_matching_paths(home, "renewal/*.conf"):
             hooks = [*_read_hooks(renewal_file), *folder_hooks, *shared_hooks]
             yield _read_certificate(renewal_file, hooks, jobs, overrides)
-
-
-def is_autorenew_enabled(renewal_file: Path) -> bool:
-    """Return False if a renewal file turns the automatic renewal off."""
-    return _read_settings(renewal_file).get("autorenew", "").lower() not in _FALSE_VALUES
 
 
 def set_autorenew(renewal_file: Path, *, enabled: bool) -> None:

@@ -33,9 +33,14 @@ class FileReaders:
     unreadable_web_servers: Sequence[str] = ()  # their files were only searched as text, without following includes
 
     @property
+    def problems(self) -> Sequence[str]:
+        """Why there may be further readers."""
+        return [*self.timeouts, *self.unreadable_web_servers]
+
+    @property
     def may_be_in_use(self) -> bool:
-        """Whether something reads the files, or the search has not finished."""
-        return bool(self.references or self.timeouts)
+        """Whether something reads the files, or the search is incomplete."""
+        return bool(self.references or self.problems)
 
 
 def describe_references(

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
+from acme_manager.agent.host.service_config import is_autorenew_enabled
 from acme_manager.agent.setup.inventory import certbot
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
 from acme_manager.agent.setup.inventory.survey import HostSurvey
@@ -90,4 +91,4 @@ def _is_still_renewed(certificate: ClientCertificate) -> bool:
 
 def is_stopped_certbot_renewal(file: Path) -> bool:
     """Return True for a renewal file of certbot that turns the renewal off."""
-    return file.match("renewal/*.conf") and not certbot.is_autorenew_enabled(file)
+    return file.match("renewal/*.conf") and not is_autorenew_enabled(file)

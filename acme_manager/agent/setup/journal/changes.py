@@ -22,7 +22,7 @@ PUBLIC_RELAY = "relay"
 
 
 class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate that a command has given to this host. Each field is stored before the change that it describes."""
+    """A certificate that a command has given to this host."""
 
     names: tuple[str, ...]
     identity: str = ""  # of the agent's entry; empty until the certificate is issued
@@ -30,6 +30,7 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
     adds_entry: bool = False
     needs_route: bool | None = None  # whether its challenges pass this host's relay; None: unknown
     route_listener: str = ""  # the web server that the command has given the route, or PUBLIC_RELAY
+    routed_names: tuple[str, ...] = ()  # whose route has worked there; stored after the change
 
 
 class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,9 +59,14 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     stopped_renewal_files: Sequence[str] = ()  # those of `renewal_files` whose renewal the command has stopped
 
     @property
+    def enrolls_host(self) -> bool:
+        """Whether the change is by an install command or a migration, which may write the connection settings."""
+        return not self.description
+
+    @property
     def is_install(self) -> bool:
         """Whether the change is by the install command of a single certificate."""
-        return not (self.description or self.migration)
+        return self.enrolls_host and not self.migration
 
 
 class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +88,10 @@ class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):
     def read_saved_copies(self, path: Path) -> tuple[str | None, str | None]:
         """Return a file's text before and after this change. None stands for a missing file."""
         return self._read_saved_copy(BEFORE_FOLDER, path), self._read_saved_copy(AFTER_FOLDER, path)
+
+    def get_copy_from_before(self, path: Path) -> Path:
+        """Return where a file's copy from before this change is, if the file existed."""
+        return self._get_saved_copy_path(BEFORE_FOLDER, path)
 
     def list_saved_web_server_files(self) -> Iterator[Mapping[Path, Path]]:
         """Yield the copies from before this change, and those from afterwards, by the web server's file."""

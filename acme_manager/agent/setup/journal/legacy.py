@@ -46,6 +46,7 @@ class _Certificate(msgspec.Struct, frozen=True, kw_only=True):
             adds_entry=self.adds_entry,
             needs_route=True if listener else None,
             route_listener=listener,
+            routed_names=self.route_names if listener else (),
         )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -27,14 +27,24 @@ from acme_manager.common.util.files import write_text_atomically
 
 _CHANGE_FILE = "set-up.json"
 _REQUEST_FILE = "request.json"
+_INSTALL_KEY = "install"
+_RELEASE_KEY = "release"
 
 
 class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The file of a request, with one of the two kinds."""
+    """The file of a request, with one of the three kinds."""
 
     version: int
     install: InstallRequest | None = None
     migration: MigrationRequest | None = None
+    released_identities: tuple[str, ...] = ()  # of the removed entries whose certificates the host may still download
+
+    @property
+    def key(self) -> str:
+        """What identifies the request. The journal has only one install command, and one release of access."""
+        if self.migration:
+            return self.migration.id
+        return _INSTALL_KEY if self.install else _RELEASE_KEY
 
 
 _Stored = TypeVar("_Stored", ChangeMetadata, _StoredRequest)
@@ -58,12 +68,21 @@ class Journal:
         descriptor = self._lock_folder()
         try:
             self._repair()
-            yield
+            try:
+                yield
+            finally:
+                self.places.last_written_config.unlink(missing_ok=True)
         finally:
             with suppress(OSError):  # only a command that has changed nothing leaves these folders empty
                 for folder in (self.folder, *new_parents):
                     folder.rmdir()
             os.close(descriptor)
+
+    def require_lock(self) -> None:
+        """Raise RuntimeError if no command holds the lock."""
+        with suppress(Conflict):
+            os.close(self._lock_folder())
+            raise RuntimeError("a command changes the host without the journal's lock")
 
     def list_changes(self) -> Sequence[ChangeRecord]:
         """Return the changes that can be undone, the most recent first."""
@@ -106,13 +125,13 @@ class Journal:
     def save_install_request(self, request: InstallRequest) -> None:
         """Store an install command as the most recent request, in place of any other install command."""
         public = replace(request, enrollment=replace(request.enrollment, token="", readable_certificates=None))
-        self._replace_request("", _StoredRequest(version=JOURNAL_VERSION, install=public))
+        self._replace_request(_INSTALL_KEY, _StoredRequest(version=JOURNAL_VERSION, install=public))
         self._legacy.delete_install_request()
 
     def delete_install_request(self) -> None:
         """Forget the unfinished install command, if there is one."""
         self._legacy.delete_install_request()
-        self._replace_request("", None)
+        self._replace_request(_INSTALL_KEY, None)
 
     def save_migration(self, request: MigrationRequest) -> None:
         """Store a migration as the most recent request."""
@@ -122,6 +141,15 @@ class Journal:
         """Forget a migration's request."""
         self._legacy.delete_migration(migration_id)
         self._replace_request(migration_id, None)
+
+    def list_pending_releases(self) -> Sequence[str]:
+        """Return the removed entries whose access a killed command has not given up."""
+        return [identity for _, stored in self._list_stored_requests() for identity in stored.released_identities]
+
+    def save_pending_releases(self, identities: Collection[str]) -> None:
+        """Store the entries whose access the host has yet to give up."""
+        stored = _StoredRequest(version=JOURNAL_VERSION, released_identities=tuple(sorted(identities)))
+        self._replace_request(_RELEASE_KEY, stored if identities else None)
 
     @property
     def _legacy(self) -> LegacyRecords:
@@ -135,24 +163,19 @@ class Journal:
     def _list_files(self, name: str) -> Sequence[Path]:
         return [folder / name for folder in self._list_folders() if (folder / name).exists()]
 
-    def _list_stored_requests(self) -> Iterator[tuple[Path, Request]]:
-        for file in self._list_files(_REQUEST_FILE):
-            stored = _decode(file, _StoredRequest)
-            request = stored.install or stored.migration
-            if request:
-                yield file.parent, request
+    def _list_stored_requests(self) -> Sequence[tuple[Path, _StoredRequest]]:
+        return [(file.parent, _decode(file, _StoredRequest)) for file in self._list_files(_REQUEST_FILE)]
 
     def _list_requests(self) -> Iterable[Request]:
-        """Return the newest version of each request, the most recently continued first."""
+        """Return the newest version of each install command and migration, the most recently continued first."""
+        requests = [stored.install or stored.migration for _, stored in self._list_stored_requests()]
         newest: dict[str, Request] = {}
-        for request in (*(request for _, request in self._list_stored_requests()), *self._legacy.list_requests()):
-            newest.setdefault(_get_migration_id(request), request)
+        for request in filter(None, (*requests, *self._legacy.list_requests())):
+            newest.setdefault(request.id if isinstance(request, MigrationRequest) else _INSTALL_KEY, request)
         return newest.values()
 
-    def _replace_request(self, migration_id: str, new: _StoredRequest | None) -> None:
-        outdated = [
-            folder for folder, request in self._list_stored_requests() if _get_migration_id(request) == migration_id
-        ]
+    def _replace_request(self, key: str, new: _StoredRequest | None) -> None:
+        outdated = [folder for folder, stored in self._list_stored_requests() if stored.key == key]
         if new:
             _encode(self.create_folder() / _REQUEST_FILE, new)
         for folder in reversed(outdated):
@@ -178,28 +201,37 @@ class Journal:
         for folder in self._list_folders():
             if not any((folder / name).exists() for name in (_CHANGE_FILE, _REQUEST_FILE)):
                 shutil.rmtree(folder)
+        last_written = self.places.last_written_config
         for record in self.list_changes():
-            if not (record.is_complete or record.metadata.edited):
-                copy_existing_files(record.metadata.own, record.folder / AFTER_FOLDER)
+            if record.is_complete or record.metadata.edited:
+                continue
+            config = self.places.config.absolute()
+            sources = {config: last_written if last_written.exists() else record.get_copy_from_before(config)}
+            # Earlier releases kept no copy of what they wrote.
+            copy_existing_files(
+                record.metadata.own, record.folder / AFTER_FOLDER, sources if record.metadata.version else {}
+            )
+        last_written.unlink(missing_ok=True)
 
 
-def copy_existing_files(paths: Sequence[str], folder: Path) -> Mapping[Path, bytes]:
-    """Create a folder with copies of the files that exist, in one step, and return their contents. Raises OSError."""
-    contents = {path: path.read_bytes() for path in map(Path, paths) if path.exists()}
+def copy_existing_files(
+    paths: Sequence[str], folder: Path, substitutes: Mapping[Path, Path] | None = None
+) -> Mapping[Path, bytes]:
+    """Create a folder with copies of the files that exist, in one step, and return their contents. Raises OSError.
+
+    A file in `substitutes` is copied from that other file.
+    """
+    sources = {path: (substitutes or {}).get(path, path) for path in map(Path, paths)}
+    contents = {path: source.read_bytes() for path, source in sources.items() if source.exists()}
     incomplete = folder.with_suffix(".incomplete")
     shutil.rmtree(incomplete, ignore_errors=True)
     incomplete.mkdir()
     for path in contents:
         copy = incomplete / path.relative_to("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(path, copy)  # with its mode
+        shutil.copy(sources[path], copy)  # with its mode
     incomplete.rename(folder)
     return contents
-
-
-def _get_migration_id(request: Request) -> str:
-    """Return the ID of a migration. The ID is empty for an install command, of which the journal has only one."""
-    return request.id if isinstance(request, MigrationRequest) else ""
 
 
 def _encode(file: Path, stored: ChangeMetadata | _StoredRequest) -> None:

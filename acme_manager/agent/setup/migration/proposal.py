@@ -90,7 +90,7 @@ def build_proposal(
         )
     notes += _describe_unknown_clients(candidates.values())
     notes += _describe_carried_settings(candidates.values())
-    notes += describe_unused_certificates(inventory)
+    notes += describe_unproposed_certificates(inventory)
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(
             f"Only {MAX_PROPOSED_CERTIFICATES} of {len(inventory.candidates)} certificates fit into one proposal. "
@@ -153,7 +153,7 @@ def describe_overridden_reasons(status: MigrationStatus) -> Iterator[str]:
             yield f"Warning: {selection.names[0]} is selected, although {reason}."
 
 
-def describe_unused_certificates(inventory: HostInventory) -> Iterator[str]:
+def describe_unproposed_certificates(inventory: HostInventory) -> Iterator[str]:
     """Yield a note about the certificates that another client may renew, but that are not proposed."""
     used_files = {renewal.file for candidate in inventory.candidates for renewal in candidate.renewals}
     unused = [

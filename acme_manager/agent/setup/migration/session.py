@@ -23,7 +23,7 @@ from acme_manager.agent.setup.migration.proposal import (
     accept_given_names,
     build_proposal,
     choose_candidates,
-    describe_unused_certificates,
+    describe_unproposed_certificates,
 )
 from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
@@ -84,8 +84,8 @@ class MigrationSession(ServerSession):
         request.candidates = choose_candidates(inventory, preview.given_names)
         if not request.candidates:
             message = "this host has no site or certificate to migrate: add a site, and run the same command again"
-            raise Conflict("\n".join([message, *describe_unused_certificates(inventory), *inventory.problems]))
-        request.may_use_port_80 = HostFacts(places).http_server is None
+            raise Conflict("\n".join([message, *describe_unproposed_certificates(inventory), *inventory.problems]))
+        request.may_use_port_80 = HostFacts(places).web_servers.on_port_80 is None
         proposed = request.candidates
         if preview.given_names:
             proposed = {key: accept_given_names(proposed[key]) for key in self._list_expected_keys(preview)}
@@ -107,9 +107,9 @@ class MigrationSession(ServerSession):
         self._journal.delete_migration(self.request.id)
 
     def expect_default_selection(self, status: MigrationStatus) -> MigrationStatus:
-        """Return the status as if a person had confirmed the default selection, unless a person has decided."""
+        """Return the status as if the default selection were confirmed and used HTTP-01, unless it is decided."""
         expected = tuple(
-            SelectedCertificate(key=key, names=tuple(self.request.candidates[key].names))
+            SelectedCertificate(key=key, names=tuple(self.request.candidates[key].names), needs_route=True)
             for key in self._list_expected_keys(status)
         )
         return replace(status, certificates=status.certificates or expected)
@@ -121,7 +121,7 @@ class MigrationSession(ServerSession):
         bindings = [self._build_binding(key) for key in request.selections if not request.is_migrated(key)]
         renewals = [renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals]
         command = ChangeMetadata(name=bindings[0].enrollment.title if bindings else "", migration=request.id)
-        return DesiredState(command=command, bindings=bindings, superseded=renewals)
+        return DesiredState(command=command, bindings=bindings, replaced_certificates=renewals)
 
     def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
         """Order the certificates, and return the bindings with the state of their orders."""

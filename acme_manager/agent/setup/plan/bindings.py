@@ -10,7 +10,7 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.sites.name_results import list_name_results
-from acme_manager.agent.setup.sites.switching import AgentConfigs, SiteSwitch, plan_site_switch, render_agent_configs
+from acme_manager.agent.setup.sites.switching import AgentConfigs, SiteSwitch, SwitchOptions
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.errors import AcmeManagerError, Conflict
 
@@ -61,31 +61,22 @@ def plan_bindings(facts: HostFacts, bindings: Sequence[Binding]) -> BindingsPlan
             items.append(_plan_binding(facts, binding, BindingsPlan(items).switches))
         except AcmeManagerError as error:
             items.append(BindingPlan(binding=binding, refusal=error))
-    plan = BindingsPlan(items)
-    if plan.switches:
-        return BindingsPlan(items, render_agent_configs(facts.places, plan.switches))
-    entries = [{"install": item.identity} for item in items if item.entry]
-    if not entries:
-        return plan
-    config = facts.places.render_config_with_certificates(entries, {})
-    return BindingsPlan(items, AgentConfigs(initial=config, fallback=config, final=config))
+    identities = [item.identity for item in items if item.entry]
+    configs = facts.render_configs(identities, BindingsPlan(items).switches) if identities else None
+    return BindingsPlan(items, configs)
 
 
 def _plan_binding(facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwitch]) -> BindingPlan:
     entry = facts.choose_entry(binding.enrollment)
     order = binding.order
+    options = SwitchOptions(
+        replaces_exact=binding.replaces_exact,
+        replaces_other_key_type=binding.replaces_other_key_type,
+        dropped_names=order.dropped_names if order else (),
+    )
     switches = list[SiteSwitch]()
     for server in binding.web_servers:
-        switch = plan_site_switch(
-            server,
-            binding.enrollment,
-            entry,
-            facts.places,
-            replaces_exact=binding.replaces_exact,
-            replaces_other_key_type=binding.replaces_other_key_type,
-            earlier=[*earlier, *switches],
-            dropped_names=order.dropped_names if order else (),
-        )
+        switch = facts.web_servers.predict_switch(server, binding.enrollment, entry, options, [*earlier, *switches])
         if order:
             _require_all_sites(switch, is_replacement=bool(order.candidate.file))
         switches.append(switch)

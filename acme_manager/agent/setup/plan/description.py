@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM
-from acme_manager.agent.setup.inventory.renewals import describe_manual_resumption
 from acme_manager.agent.setup.plan.bindings import BindingsPlan
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
@@ -29,6 +28,22 @@ def describe_plan(plan: HostPlan) -> Iterator[str]:
     yield from _describe_routes(plan.routes)
     yield from _describe_renewals(plan.renewals)
     yield from plan.retirement.warnings
+
+
+def summarize_routes(routes: RoutesPlan) -> Iterator[str]:
+    """Yield a sentence for each change of the routes that follows from what is in use."""
+    if routes.removals:
+        yield (
+            f"\nThe challenge route for {format_truncated_name_list(sorted(routes.released_names))} is removed. "
+            "The server can then renew a certificate for these names only through another host."
+        )
+    if routes.missing:
+        names = format_truncated_name_list(routes.missing.names)
+        yield f"\nThe challenge route for {names} is restored where it is missing."
+    if routes.opens_port_80:
+        yield "\nThe agent's relay listens on port 80 again."
+    for socket in routes.closed_sockets:
+        yield f"\nThe agent's relay stops listening: {socket.value} is disabled."
 
 
 def describe_edits(edits: Sequence[ConfigFileEdit]) -> Sequence[str]:
@@ -66,22 +81,15 @@ def _describe_restoration(restoration: Restoration) -> Iterator[str]:
 def _describe_routes(routes: RoutesPlan) -> Iterator[str]:
     if routes.addition:
         yield from _describe_route_addition(routes.addition)
-    for binding in routes.returning:
-        yield f"\nThe challenge route for {binding.identity} is restored."
-    if routes.removals:
-        yield (
-            f"\nThe challenge route for {format_truncated_name_list(sorted(routes.released_names))} is removed. "
-            "The server can then renew a certificate for these names only through another host."
-        )
-        yield from describe_edits([edit for change in routes.removals.values() for edit in change.edits])
-    for socket in routes.closed_sockets:
-        yield f"\nThe agent's relay stops listening: {socket.value} is disabled."
+    yield from summarize_routes(routes)
+    changes = [*routes.removals.values(), *([routes.missing.change] if routes.missing else [])]
+    yield from describe_edits([edit for change in changes for edit in change.edits])
     yield from routes.warnings
 
 
 def _describe_route_addition(route: RouteAddition) -> Iterator[str]:
     if route.change.edits:
-        yield f"\nFor renewals, {route.server.kind.name} needs this route for HTTP-01 challenges:"
+        yield f"\nFor HTTP-01 challenges, {route.server.kind.name} needs this route:"
         yield from describe_edits(route.change.edits)
     if not route.obstacle:
         yield f"\nThe agent's relay will listen on {RELAY_UPSTREAM}, and fetch challenge responses from the server."
@@ -97,4 +105,4 @@ def _describe_renewals(renewals: RenewalsPlan) -> Iterator[str]:
     yield from renewals.stops.describe()
     for file in renewals.resumed_files:
         yield f"certbot will renew its certificate {Path(file).stem} again."
-    yield from describe_manual_resumption(renewals.needed_files)
+    yield from renewals.manual_steps

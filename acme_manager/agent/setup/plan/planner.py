@@ -43,7 +43,7 @@ class HostPlan:
         """Whether the host already has the desired state. A binding or a service is always deployed and verified."""
         desired = self.desired
         has_changes = desired.bindings or desired.service or desired.agent_files or self.restoration.changes
-        return not has_changes and self.routes.is_empty and self.renewals.is_empty
+        return not (has_changes or self.retirement.released) and self.routes.is_empty and self.renewals.is_empty
 
 
 def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
@@ -53,7 +53,7 @@ def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     restoration = plan_restoration(facts, desired, retirement.paths)
     retirement = retirement.with_readers(facts, restoration.edits, force=desired.force)
     remaining = [record for record in facts.changes if record not in desired.undone]
-    renewals = plan_renewals(facts, desired, remaining, retirement.returning)
+    renewals = plan_renewals(facts, desired, remaining)
     site_edits = merge_edits([*restoration.edits, *bindings.edits])
     routes = plan_host_routes(facts, bindings, retirement, renewals, remaining, site_edits)
     return HostPlan(

@@ -21,17 +21,17 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RenewalsPlan:
-    """The changes to the renewals of other clients. Files are those of `list_renewal_files`."""
+    """The changes to the renewals of other clients."""
 
     stops: StopPlan
-    needed_files: Sequence[str] = ()  # of the old certificates that the restored sites get back
-    resumed_files: Sequence[str] = ()  # that certbot renews again
+    manual_steps: Sequence[str] = ()  # for the old certificates that the restored sites get back
+    resumed_files: Sequence[str] = ()  # certbot's renewal files
     reclaimed: Sequence[ClientCertificate] = ()  # that the entries of an undone removal replace again
 
     @property
     def is_empty(self) -> bool:
         """Whether no renewal stops or resumes."""
-        return not (self.stops.stops or self.resumed_files)
+        return not (self.stops.automatic_stops or self.resumed_files)
 
     def list_port_80_competitors(self, facts: HostFacts) -> Sequence[ClientCertificate]:
         """Return the certificates whose renewal needs port 80 after this plan."""
@@ -45,21 +45,20 @@ class RenewalsPlan:
         ]
 
 
-def plan_renewals(
-    facts: HostFacts, desired: DesiredState, remaining: Sequence[ChangeRecord], returning: Collection[str]
-) -> RenewalsPlan:
-    """Plan the renewals. The `remaining` changes stay in the journal, and the `returning` entries come back."""
-    competing = [certificate for certificate in desired.replaced_renewals if certificate.needs_port_80]
-    if competing and not (facts.http_server or RelaySocket.PUBLIC in facts.relay_sockets):
+def plan_renewals(facts: HostFacts, desired: DesiredState, remaining: Sequence[ChangeRecord]) -> RenewalsPlan:
+    """Plan the renewals. The `remaining` changes stay in the journal."""
+    competing = [certificate for certificate in desired.renewals_to_stop_for_port_80 if certificate.needs_port_80]
+    if competing and not (facts.web_servers.on_port_80 or RelaySocket.PUBLIC in facts.relay_sockets):
         competing = []
     stopped_files = {file for record in remaining for file in record.metadata.stopped_renewal_files}
     needed_files = sorted({file for record in desired.restored for file in record.metadata.renewal_files})
     resumed_files = {*filter(facts.is_renewal_stopped, needed_files), *_list_read_files(facts, desired, stopped_files)}
+    returning = {record.metadata.removed_identity for record in desired.undone} - {""}
     names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
     replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
     return RenewalsPlan(
-        stops=facts.examine_stops([*desired.stopped_renewals, *competing]),
-        needed_files=needed_files,
+        stops=facts.examine_stops([*desired.renewals_to_stop, *competing]),
+        manual_steps=facts.list_manual_resumptions(needed_files),
         resumed_files=sorted(resumed_files),
         reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
     )

@@ -2,33 +2,23 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.challenges.routes import restore_routes
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import ChangeRecord
-from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
 from acme_manager.agent.setup.sites.restore import plan_site_restoration
-from acme_manager.agent.setup.transaction.comparison import read_configured_leaves
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     WebServerConfigChange,
-    WebServerDriver,
-    WebServerRefused,
 )
-from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
-from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
-from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.web_config.model import HTTPS_PORT
 from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.judge import CertificateJudge
-from acme_manager.common.util.clock import SystemClock
-from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, VerdictCode
 
 
@@ -59,22 +49,21 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
     """Plan to restore the sites in each installed web server. `retired_files` lose their renewals."""
     changes = {}
     refused_sites = list[str]()
-    for name, server in WEB_SERVERS.items():
-        commands = [read_originals(record) for record in desired.restored if record.metadata.web_server == name]
-        if commands and server.is_installed:
-            restoration = plan_site_restoration(read_site_facts(name, commands, retired_files), commands)
+    for name in sorted({record.metadata.web_server for record in desired.restored} - {""}):
+        server = facts.web_servers.installed.get(name)
+        if server:
+            records = [record for record in desired.restored if record.metadata.web_server == name]
+            restoration = plan_site_restoration(*facts.web_servers.read_sites_to_restore(name, records, retired_files))
             refused_sites += restoration.refusals
-            changes[name] = _predict_outcomes(server, restore_routes(server, restoration.edits))
+            changes[name] = facts.web_servers.predict_restoration(server, restoration.edits)
     if not changes:
         return Restoration()
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
-    restoration_plan = Restoration(
-        changes=changes, rejections=sorted(set(_list_rejections(outcomes, facts.trust_store)))
-    )
+    restoration_plan = Restoration(changes=changes, rejections=sorted(set(_list_rejections(facts, outcomes))))
     if refused_sites and not desired.force:
         return attrs.evolve(restoration_plan, refusal=_refuse_sites(refused_sites, facts.places.journal))
     remaining = [record for record in facts.changes if record not in desired.undone] if desired.undone else []
-    refusal = _refuse_deleted_certificates(restoration_plan.edits, remaining)
+    refusal = _refuse_deleted_certificates(facts, restoration_plan.edits, remaining)
     return attrs.evolve(restoration_plan, skipped_sites=refused_sites, refusal=refusal)
 
 
@@ -87,11 +76,13 @@ def _refuse_sites(refused_sites: Sequence[str], journal: Path) -> Conflict:
     return Conflict("\n".join([heading, *(f"  {site}" for site in refused_sites), advice]))
 
 
-def _refuse_deleted_certificates(edits: Sequence[ConfigFileEdit], remaining: Sequence[ChangeRecord]) -> Conflict | None:
+def _refuse_deleted_certificates(
+    facts: HostFacts, edits: Sequence[ConfigFileEdit], remaining: Sequence[ChangeRecord]
+) -> Conflict | None:
     """Return the refusal if an undo would switch a site back to a certificate that was deleted from this host."""
     for record in remaining:
         for file in record.metadata.uses:
-            if not Path(file).exists() and any(edit.after.count(file) > edit.before.count(file) for edit in edits):
+            if not facts.has_file(file) and any(edit.after.count(file) > edit.before.count(file) for edit in edits):
                 return Conflict(
                     f"the most recent setup can't be undone alone, because the web server would need the deleted file "
                     f"{file}. Nothing was changed. To undo every setup on this host, run "
@@ -101,30 +92,22 @@ def _refuse_deleted_certificates(edits: Sequence[ConfigFileEdit], remaining: Seq
     return None
 
 
-def _predict_outcomes(server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> WebServerConfigChange:
-    server.require_safe_to_run(edits)
-    no_certificate = NewCertificate(names=(), paths=[os.devnull])
-    try:
-        return WebServerConfigChange(edits=edits, outcomes=server.predict_outcomes(edits, no_certificate))
-    except (WebServerRefused, WebConfigUnreadable) as error:
-        warning = f"The sites of {server.kind.name} can't be compared before and after the undo: {error}"
-        return WebServerConfigChange(edits=edits, warnings=[warning])
-
-
-def _list_rejections(outcomes: Sequence[NameOutcome], trust: TrustStore) -> Iterator[str]:
+def _list_rejections(facts: HostFacts, outcomes: Sequence[NameOutcome]) -> Iterator[str]:
     """Yield the names that would go back to no certificate or to one that clients reject, each with the reason."""
-    leaves = read_configured_leaves(outcomes)
-    judge = CertificateJudge(trust, SystemClock().now())
+    leaves = facts.web_servers.read_leaves(outcomes)
+    judge = CertificateJudge(facts.trust_store, facts.now)
     codes = REJECTION_CODES - {VerdictCode.CHAIN_INCOMPLETE}  # the chain may be in another file
     for outcome in outcomes:
         if not outcome.was_covered or _loses_https(outcome):
             continue
+        port = outcome.address[1]
+        site = outcome.name if port in {HTTPS_PORT, 0} else f"{outcome.name} on port {port}"
         if outcome.strict_sni and not outcome.after:
-            yield f"{outcome.name} would get no certificate, so its TLS handshakes would fail"
+            yield f"{site} would get no certificate, so its TLS handshakes would fail"
         for file in set(outcome.after).difference(outcome.before):
             reason = judge.judge(leaves[file.path], outcome.name).describe(codes) if file.path in leaves else ""
             if reason:
-                yield f"{outcome.name} would get {file.path}: {reason}"
+                yield f"{site} would get {file.path}: {reason}"
 
 
 def _loses_https(outcome: NameOutcome) -> bool:

@@ -23,8 +23,8 @@ class Retirement:
     """The identities of the entries after a change, and the files and folders that the agent stops updating."""
 
     remaining: Collection[str] | None  # None: unknown, because the configuration is invalid
-    removed: Collection[str] = ()  # the host gives up its access to these certificates
-    returning: Collection[str] = ()  # that the undo of a removal brings back
+    removed: Collection[str] = ()
+    released: Collection[str] = ()  # the host gives up its access to these, also for a killed command
     paths: Collection[Path] = ()
     problems: Sequence[str] = ()  # why the `paths` may be incomplete
     access_obstacle: str = ""  # why the host keeps its access
@@ -34,7 +34,7 @@ class Retirement:
     def with_readers(self, facts: HostFacts, edits: Sequence[ConfigFileEdit], *, force: bool) -> Retirement:
         """Return a refusal if a service may read the files after the web servers' edits; with `force`, a warning."""
         search = facts.find_readers(self.paths, edits)
-        problems = [*self.problems, *search.timeouts, *search.unreadable_web_servers]
+        problems = [*self.problems, *search.problems]
         if search.readers:
             reason = "these services read files that would no longer be renewed"
             advice = "Configure each service to use other files, and reload the service"
@@ -65,17 +65,16 @@ def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) ->
         problems = [f"{config_file} is invalid: see `acme-manager-client status`"] if config_file in agent_files else []
         return Retirement(remaining=set() if planned_text is None else None, problems=problems)
     removed = existing - remaining
+    released = removed.union(facts.pending_releases) - remaining
     obstacle = ""
     if planned_text is None and facts.config_text is not None:
         paths.update(facts.certificate_files)
-    elif removed and _keeps_installing_all(facts, agent_files):
+    elif released and _keeps_installing_all(facts, agent_files):
         obstacle = f"with --{_PULL_ONLY_FLAG}, the agent installs every certificate that its token can read"
     elif removed and facts.common.certificate_dir:
         for identity in removed:
             paths.update(get_certificate_paths(facts.common, identity).list_public_paths())
-    return Retirement(
-        remaining=remaining, removed=removed, returning=remaining - existing, paths=paths, access_obstacle=obstacle
-    )
+    return Retirement(remaining=remaining, removed=removed, released=released, paths=paths, access_obstacle=obstacle)
 
 
 def _keeps_installing_all(facts: HostFacts, agent_files: Mapping[Path, str | None]) -> bool:

@@ -19,17 +19,22 @@ class RouteNeeds:
 
 
 def decide_route_needs(
-    recorded: Sequence[RecordedBinding], remaining: Sequence[RecordedBinding], entries: Mapping[str, Collection[str]]
+    recorded: Sequence[RecordedBinding],
+    remaining: Sequence[RecordedBinding],
+    entries: Mapping[str, Collection[str]],
+    new_names: Collection[str] = (),
 ) -> RouteNeeds:
     """Return what follows from the journal's bindings before and after a command.
 
     `entries` has the agent's entries after the command, each with its certificate's current names. An entry of which
-    the journal doesn't know whether it needs a route keeps the routes of its names.
+    the journal doesn't know whether it needs a route keeps the routes of its names, and so do the command's
+    `new_names`.
     """
     live = [binding for binding in remaining if binding.identity in entries]
     decided_identities = {binding.identity for binding in live if binding.needs_route is not None}
     undecided_names = {name for identity in entries.keys() - decided_identities for name in entries[identity]}
     undecided_names.update(name for binding in live if binding.needs_route is None for name in binding.names)
+    undecided_names.update(new_names)
     needing = [binding for binding in live if binding.needs_route]
     released = [binding for binding in recorded if binding.needs_route and binding not in needing]
 

@@ -7,16 +7,15 @@ from collections.abc import Collection, Mapping, Sequence
 import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
-from acme_manager.agent.setup.challenges.routes import has_route, plan_routes
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.journal.changes import ChangeRecord, RecordedBinding, list_bindings
+from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeRecord, RecordedBinding, list_bindings
 from acme_manager.agent.setup.plan.bindings import BindingPlan, BindingsPlan
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
 from acme_manager.agent.setup.plan.retirement import Retirement
 from acme_manager.agent.setup.plan.route_needs import RouteNeeds, decide_route_needs
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
-from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -46,7 +45,8 @@ class RoutesPlan:
     """The routes to add and to remove, and the relay's sockets to open and to close."""
 
     addition: RouteAddition | None = None  # for the command's bindings
-    returning: Sequence[RecordedBinding] = ()  # get their route or port 80 back
+    missing: RouteAddition | None = None  # for the installed certificates that have lost their route
+    opens_port_80: bool = False
     released_names: Collection[str] = ()
     removals: Mapping[str, WebServerConfigChange] = attrs.field(factory=dict)  # by web server
     closed_sockets: Collection[RelaySocket] = ()
@@ -56,7 +56,7 @@ class RoutesPlan:
     @property
     def is_empty(self) -> bool:
         """Whether the routes and the relay stay as they are."""
-        return not (self.addition or self.returning or self.removals or self.closed_sockets)
+        return not (self.addition or self.missing or self.opens_port_80 or self.removals or self.closed_sockets)
 
 
 def plan_host_routes(
@@ -69,27 +69,23 @@ def plan_host_routes(
 ) -> RoutesPlan:
     """Plan the routes for the sites as `site_edits` leave them. The `remaining` changes stay in the journal."""
     recorded = list_bindings(facts.changes)
+    addition = plan_route_addition(facts, bindings.items, site_edits)
+    if not any(binding.needs_route for binding in recorded):
+        return RoutesPlan(addition=addition)
     live = list_bindings(remaining)
-    needs = RouteNeeds()
-    # The bindings of a command may need a route again, so the routes are removed by the plan that follows the command.
-    if not bindings.items and any(binding.needs_route for binding in recorded):
-        identities = retirement.remaining
-        if identities is None:
-            identities = {binding.identity for binding in live if binding.identity}
-        entries = {identity: facts.installed_names.get(identity, ()) for identity in identities}
-        needs = decide_route_needs(recorded, live, entries)
-    plan = _plan_removals(facts, needs, _index_routed_servers(recorded), site_edits)
-    competitors: Sequence[ClientCertificate] = ()
-    if RelaySocket.PUBLIC in facts.relay_sockets and not needs.releases_port_80 and facts.config is not None:
-        competitors = renewals.list_port_80_competitors(facts)
-    if RelaySocket.PUBLIC in facts.relay_sockets and (needs.releases_port_80 or competitors):
-        plan = attrs.evolve(plan, closed_sockets=[*plan.closed_sockets, RelaySocket.PUBLIC])
-    return attrs.evolve(
-        plan,
-        addition=plan_route_addition(facts, bindings.items, site_edits),
-        returning=[binding for binding in live if binding.route_listener and binding.identity in retirement.returning],
-        port_80_competitors=competitors,
-    )
+    identities = retirement.remaining
+    if identities is None:
+        identities = {binding.identity for binding in live if binding.identity}
+    entries = {identity: facts.installed_names.get(identity, ()) for identity in identities}
+    new_names = {name for item in bindings.items for name in item.binding.enrollment.names}
+    needs = decide_route_needs(recorded, live, entries, new_names)
+    plan = _plan_removals(facts, needs, {binding.route_listener for binding in recorded}, site_edits)
+    routed = [binding for binding in live if binding.identity in entries and binding.routed_names]
+    plan = attrs.evolve(plan, addition=addition, missing=_plan_missing_route(facts, routed, new_names, site_edits))
+    if addition:
+        plan = attrs.evolve(plan, closed_sockets=())
+    needs_port_80 = any(binding.route_listener == PUBLIC_RELAY for binding in routed)
+    return _plan_port_80(facts, plan, renewals, is_needed=needs_port_80, is_released=needs.releases_port_80)
 
 
 def list_names_to_route(item: BindingPlan) -> Sequence[str]:
@@ -106,12 +102,12 @@ def plan_route_addition(
 ) -> RouteAddition | None:
     """Plan the route for these bindings. Returns None unless they need a route, and a web server listens on port 80."""
     names = list(dict.fromkeys(name for item in items for name in list_names_to_route(item)))
-    server = facts.http_server if names else None
+    server = facts.web_servers.on_port_80 if names else None
     if server is None:
         return None
     try:
         obstacle = facts.explain_unavailable_relay(RelaySocket.LOOPBACK)
-        change = plan_routes(server, add=names, earlier_edits=site_edits)
+        change = facts.web_servers.predict_route_change(server, site_edits, add=names)
     except AcmeManagerError as error:
         obstacle = str(error)
         change = WebServerConfigChange(edits=())
@@ -128,15 +124,63 @@ def describe_failed_removal(names: Collection[str], error: object) -> str:
     )
 
 
-def _index_routed_servers(recorded: Sequence[RecordedBinding]) -> Mapping[str, WebServerDriver]:
-    listeners = {binding.route_listener for binding in recorded}
-    return {name: server for name, server in WEB_SERVERS.items() if name in listeners and server.is_installed}
+def _plan_missing_route(
+    facts: HostFacts,
+    routed: Sequence[RecordedBinding],
+    new_names: Collection[str],
+    site_edits: Sequence[ConfigFileEdit],
+) -> RouteAddition | None:
+    """Plan the route for the names that had a working route, and whose sites or relay no longer have one."""
+    server = facts.web_servers.on_port_80
+    listener = get_web_server_name(server)
+    names = {name for binding in routed if binding.route_listener == listener for name in binding.routed_names}
+    names.difference_update(new_names)
+    if server is None or not names:
+        return None
+    try:
+        change = facts.web_servers.predict_route_change(server, site_edits, add=names)
+        is_missing = _changes_routes(facts, server, change, names, site_edits)
+        is_missing |= RelaySocket.LOOPBACK not in facts.relay_sockets
+        if is_missing and not facts.explain_unavailable_relay(RelaySocket.LOOPBACK):
+            return RouteAddition(server=server, names=sorted(names), change=change)
+    except AcmeManagerError:
+        return None  # the server's renewal test finds a missing route too
+    return None
+
+
+def _changes_routes(
+    facts: HostFacts,
+    server: WebServerDriver,
+    change: WebServerConfigChange,
+    kept_names: Collection[str],
+    site_edits: Sequence[ConfigFileEdit],
+) -> bool:
+    """Return True if a change does more than any change does: replace the routes of an earlier release."""
+    if not (change.edits and kept_names):
+        return bool(change.edits)
+    return change.edits != facts.web_servers.predict_route_change(server, site_edits, keep=kept_names).edits
+
+
+def _plan_port_80(
+    facts: HostFacts, plan: RoutesPlan, renewals: RenewalsPlan, *, is_needed: bool, is_released: bool
+) -> RoutesPlan:
+    """Have the relay listen on port 80 while a certificate needs that, unless another client needs the port."""
+    is_open = RelaySocket.PUBLIC in facts.relay_sockets
+    closed_sockets = [*plan.closed_sockets, RelaySocket.PUBLIC] if is_open else plan.closed_sockets
+    if is_released:
+        return attrs.evolve(plan, closed_sockets=closed_sockets)
+    if not (is_open or is_needed) or facts.config is None:
+        return plan
+    competitors = renewals.list_port_80_competitors(facts)
+    if competitors:
+        return attrs.evolve(plan, closed_sockets=closed_sockets, port_80_competitors=competitors)
+    return attrs.evolve(plan, opens_port_80=not is_open and not facts.explain_unavailable_relay(RelaySocket.PUBLIC))
 
 
 def _plan_removals(
     facts: HostFacts,
     needs: RouteNeeds,
-    servers: Mapping[str, WebServerDriver],
+    listeners: Collection[str],
     site_edits: Sequence[ConfigFileEdit],
 ) -> RoutesPlan:
     """Plan to take the route from the sites of the released names, and to stop the relay with the last route."""
@@ -145,13 +189,13 @@ def _plan_removals(
     removals = {}
     needs_relay = bool(needs.kept_names)
     try:
-        for name, server in servers.items():
-            if not has_route(server):
+        for name, server in facts.web_servers.installed.items():
+            if name not in listeners or not facts.web_servers.has_route(server):
                 continue
-            change = plan_routes(server, remove=needs.released_names, keep=needs.kept_names, earlier_edits=site_edits)
-            # Each change of the routes also replaces those of release 0.5.0, which is no reason for a change.
-            unchanged = plan_routes(server, keep=needs.kept_names, earlier_edits=site_edits)
-            if change.edits and not (needs.kept_names and change.edits == unchanged.edits):
+            change = facts.web_servers.predict_route_change(
+                server, site_edits, remove=needs.released_names, keep=needs.kept_names
+            )
+            if _changes_routes(facts, server, change, needs.kept_names, site_edits):
                 removals[name] = change
             needs_relay |= not change.edits
     except AcmeManagerError as error:

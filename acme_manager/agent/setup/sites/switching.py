@@ -44,6 +44,14 @@ _NO_HOOK_NOTICE = (
 )
 
 
+class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Which certificates a new certificate replaces. `NewCertificate` explains the fields."""
+
+    replaces_exact: bool = False
+    replaces_other_key_type: bool = False
+    dropped_names: Collection[str] = ()
+
+
 class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
     """The changes for one certificate and one web server. Without a web server, only the agent's files change.
 
@@ -86,11 +94,8 @@ def plan_site_switch(
     enrollment: HostEnrollment,
     enrolled: EnrolledEntry,
     places: AgentInstallation,
-    *,
-    replaces_exact: bool,
-    replaces_other_key_type: bool = False,
-    earlier: Sequence[SiteSwitch] = (),
-    dropped_names: Collection[str] = (),
+    options: SwitchOptions,
+    earlier: Sequence[SiteSwitch],
 ) -> SiteSwitch:
     """Plan the changes to the web server's files as they are now. Raises AcmeManagerError if the setup can't proceed.
 
@@ -106,10 +111,10 @@ def plan_site_switch(
         managed_folder=places.get_certificate_dir(),
         now=SystemClock().now(),
         installed_files=enrolled.files,
-        replaces_exact=replaces_exact,
-        replaces_other_key_type=replaces_other_key_type,
+        replaces_exact=options.replaces_exact,
+        replaces_other_key_type=options.replaces_other_key_type,
         earlier=[plan.certificate for plan in earlier_on_server],
-        dropped_names=dropped_names,
+        dropped_names=options.dropped_names,
     )
     plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)
     if server is None:

@@ -45,7 +45,6 @@ from acme_manager.agent.setup.targets.mail import (
 from acme_manager.agent.setup.targets.model import TargetRequest, TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.verification.probe import RELOAD_WAIT_SECONDS, TlsProbeResult
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.targets.restart_hooks import correct_outdated_hook, read_hook_answers
@@ -131,7 +130,7 @@ class LocalTargetPlan:
         path = self.request.host.places.config
         if self.settings.format_password not in {"", DEFAULT_JKS_PASSWORD}:
             path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
-        write_config_file_atomically(path, self.render_config().encode())
+        self.request.host.places.write_config(self.render_config())
 
     def _describe_answers(self) -> Iterator[str]:
         if self.existing:

@@ -28,7 +28,6 @@ from acme_manager.agent.setup.targets.local_questions import ask_local_question,
 from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.trust.trust_store import read_installed_trust
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.common.util.clock import SystemClock
@@ -67,7 +66,7 @@ class TrustTargetPlan:
         if self.drop_in:
             allow_writing(self.drop_in, self.export.folder)
         interruption.check()
-        write_config_file_atomically(self.host.places.config, self.render_config().encode())
+        self.host.places.write_config(self.render_config())
         return deploy_trust_export(self.host, self.export, force_hook=self.export != self.existing)
 
     def render_config(self) -> str:

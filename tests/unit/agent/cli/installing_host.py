@@ -7,11 +7,11 @@ from pathlib import Path
 from acme_manager.agent.cli import setup_web_server
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.apply.agent_files import AccessRelease
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.key_types import get_key_algorithm
@@ -27,9 +27,10 @@ class InstallingHost(MigratingHost):
     def __init__(self, root, monkeypatch, capsys):
         super().__init__(root, monkeypatch, capsys)
         self._monkeypatch = monkeypatch
+        self.released = set()
         monkeypatch.setattr(setup_web_server, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
         monkeypatch.setattr(HostEnroller, "refresh_enrollment", lambda _, enrollment: enrollment)
-        monkeypatch.setattr(AccessRelease, "release", lambda _: [])
+        monkeypatch.setattr(HostAccess, "release", self._release)
 
     def install(self, domain, *flags, name="", needs_route=True, key_type="ec256", confirms=True):
         name = name or domain
@@ -50,3 +51,7 @@ class InstallingHost(MigratingHost):
 
     def remove(self, name):
         assert remove_service(self.places, name, ServiceRemoveFlags(yes=True, force=True)) == 0
+
+    async def _release(self, identities, _remaining):
+        self.released.update(identities)
+        return ""

@@ -13,7 +13,7 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import facts, migration_client, renewal_check
+from acme_manager.agent.setup import facts, migration_client, renewal_check, web_server_facts
 from acme_manager.agent.setup.apply import deployment, order_routes, routes, runner
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
@@ -197,7 +197,7 @@ class MigratingHost:
         monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: False)
         for module in (switching, reload_hooks):
             monkeypatch.setattr(module, "SYSTEMD_RUNTIME_DIR", self.root / "none")
-        for module in (facts, proposal):
+        for module in (web_server_facts, proposal):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
         monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
         monkeypatch.setattr(inventory, "_has_trusted_root", lambda *_: True)

@@ -11,7 +11,6 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION
 from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
-from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
@@ -48,17 +47,17 @@ def test_retry_continues_the_most_recent_unfinished_request(journal):
     assert len(list(journal.folder.iterdir())) == 1
 
 
-def test_next_command_completes_the_record_of_a_killed_command(journal):
+def test_next_command_completes_the_record_of_a_killed_command_without_later_edits(journal):
     config = journal.places.config
     with record_agent_files(journal.places, config):
-        config.write_text("one: 1\n")
+        journal.places.write_config("one: 1\n")
     shutil.rmtree(journal.folder / "1/after")
     unrecorded_folder = journal.create_folder()
+    config.write_text("one: 1\ntwo: 2\n")
     with journal.lock():
-        config.write_text("one: 1\ntwo: 2\n")
         (record,) = journal.list_changes()
         assert record.read_saved_copies(config) == (None, "one: 1\n")
-        assert compute_reverted_agent_files([record]) is None, "the later line is not the killed command's"
+        assert [path.name for path in journal.folder.iterdir()] == ["1"]
         assert not unrecorded_folder.exists()
 
 

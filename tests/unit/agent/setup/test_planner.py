@@ -9,16 +9,25 @@ import pytest
 import yaml
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
-from acme_manager.agent.setup.desired.model import DesiredState
+from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
 from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeMetadata, ChangeRecord, RecordedBinding
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.plan.route_needs import RouteNeeds, decide_route_needs
+from acme_manager.agent.setup.sites.switching import SiteSwitch
+from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.hosts.migration import SelectedCertificate
 
+NGINX = nginx.WEB_SERVER
 PLACES = AgentInstallation(Path("/host"))
 RENEWAL_FILE = "/etc/letsencrypt/renewal/a.test.conf"
 OLD_FILE = "/etc/letsencrypt/live/a.test/fullchain.pem"
@@ -34,7 +43,9 @@ STANDALONE = ClientCertificate(
 
 
 def binding(identity, *names, listener="nginx", needs_route=True):
-    return RecordedBinding(identity=identity, names=names, needs_route=needs_route, route_listener=listener)
+    return RecordedBinding(
+        identity=identity, names=names, needs_route=needs_route, route_listener=listener, routed_names=names
+    )
 
 
 def change(**metadata):
@@ -46,8 +57,36 @@ def config(*identities):
 
 
 @attrs.frozen(kw_only=True)
+class WebServers:
+    """A host with nginx or without a web server. Each name has one site, whose file has the route or is empty."""
+
+    on_port_80: object = None
+    routed_names: frozenset = frozenset()
+    unswitchable_names: tuple = ()
+
+    @property
+    def installed(self):
+        return {"nginx": NGINX} if self.on_port_80 else {}
+
+    def has_route(self, _server):
+        return bool(self.routed_names)
+
+    def predict_route_change(self, _server, _edits, *, add=(), remove=(), keep=()):
+        added = [ConfigFileEdit(path=Path(name), before="", after="route") for name in set(add) - self.routed_names]
+        unneeded = self.routed_names.intersection(remove).difference(keep)
+        removed = [ConfigFileEdit(path=Path(name), before="route", after="") for name in unneeded]
+        return WebServerConfigChange(edits=[*added, *removed])
+
+    def predict_switch(self, server, enrollment, entry, _options, _earlier):
+        if enrollment.title in self.unswitchable_names:
+            raise Conflict("no site")
+        certificate = NewCertificate(names=enrollment.names, paths=["new"])
+        return SiteSwitch(entry=entry, certificate=certificate, server=server, settings={})
+
+
+@attrs.frozen(kw_only=True)
 class Facts:
-    """A host without a web server. `read_files` are the files that a service reads."""
+    """A host. `read_files` are the files that a service reads."""
 
     entries: tuple = ("a",)
     changes: tuple = ()
@@ -56,7 +95,8 @@ class Facts:
     relay_sockets: tuple = ()
     installs_all_certificates: bool = False
     is_search_complete: bool = True
-    http_server: object = None
+    pending_releases: tuple = ()
+    web_servers: WebServers = attrs.field(factory=WebServers)
     places = PLACES
     config = AgentConfig()
     common = CommonSection(certificate_dir=Path("/certificates"))
@@ -75,6 +115,18 @@ class Facts:
         readers = [path for path in paths if path in self.read_files]
         timeouts = ["timeout"] if paths and not self.is_search_complete else []
         return FileReaders(references=readers, readers=readers, timeouts=timeouts)
+
+    def choose_entry(self, enrollment):
+        return EnrolledEntry(identity=enrollment.entry["name"], certificate_key="", certificate_keys_by_file={})
+
+    def render_configs(self, identities, _switches):
+        return identities
+
+    def explain_unavailable_relay(self, _socket):
+        return ""
+
+    def list_manual_resumptions(self, _files):
+        return []
 
     def is_renewal_stopped(self, file):
         return any(old.renewal_file == file and not old.is_renewed for old in self.client_certificates)
@@ -197,20 +249,31 @@ PORT_80 = (RelaySocket.PUBLIC,)
             "resumes",
             id="undone",
         ),
-        pytest.param(Facts(client_certificates=(OLD,)), DesiredState(stopped_renewals=[OLD]), "stops", id="on request"),
+        pytest.param(Facts(client_certificates=(OLD,)), DesiredState(renewals_to_stop=[OLD]), "stops", id="on request"),
         pytest.param(
             Facts(client_certificates=(OLD,), read_files=(OLD_FILE,)),
-            DesiredState(stopped_renewals=[OLD]),
+            DesiredState(renewals_to_stop=[OLD]),
             "",
             id="still read",
         ),
-        pytest.param(Facts(http_server=object()), DesiredState(replaced_renewals=[OLD]), "", id="needs no port"),
-        pytest.param(Facts(), DesiredState(replaced_renewals=[STANDALONE]), "", id="port 80 is free"),
         pytest.param(
-            Facts(http_server=object()), DesiredState(replaced_renewals=[STANDALONE]), "stops", id="web server's port"
+            Facts(web_servers=WebServers(on_port_80=NGINX)),
+            DesiredState(renewals_to_stop_for_port_80=[OLD]),
+            "",
+            id="needs no port",
+        ),
+        pytest.param(Facts(), DesiredState(renewals_to_stop_for_port_80=[STANDALONE]), "", id="port 80 is free"),
+        pytest.param(
+            Facts(web_servers=WebServers(on_port_80=NGINX)),
+            DesiredState(renewals_to_stop_for_port_80=[STANDALONE]),
+            "stops",
+            id="web server's port",
         ),
         pytest.param(
-            Facts(relay_sockets=PORT_80), DesiredState(replaced_renewals=[STANDALONE]), "stops", id="relay's port"
+            Facts(relay_sockets=PORT_80),
+            DesiredState(renewals_to_stop_for_port_80=[STANDALONE]),
+            "stops",
+            id="relay's port",
         ),
     ],
 )
@@ -234,14 +297,75 @@ def test_relay_keeps_port_80_while_only_the_agent_needs_it(entries, old_certific
     facts = Facts(
         entries=entries, changes=(change(bindings=[MAIL]),), client_certificates=old_certificates, relay_sockets=PORT_80
     )
-    plan = plan_host(facts, DesiredState(replaced_renewals=replaced))
+    plan = plan_host(facts, DesiredState(renewals_to_stop_for_port_80=replaced))
     assert list(plan.routes.closed_sockets) == (list(PORT_80) if is_closed else [])
-    assert plan.is_empty == (not is_closed and not replaced)
+    assert plan.is_empty == (not (is_closed or replaced))
 
 
-def test_undo_of_a_removal_brings_back_the_port_and_the_stop():
+@pytest.mark.parametrize(("old_certificate", "is_opened"), [(STANDALONE, False), (STOPPED, True)])
+def test_relay_gets_port_80_back_once_the_other_client_is_stopped(old_certificate, is_opened):
+    facts = Facts(entries=("mail",), changes=(change(bindings=[MAIL]),), client_certificates=(old_certificate,))
+    assert plan_host(facts, DesiredState()).routes.opens_port_80 == is_opened
+
+
+def test_undo_of_a_removal_stops_the_competing_client_again():
     migration = change(bindings=[MAIL], stopped_renewal_files=[RENEWAL_FILE])
-    removal = change(description="the removal of mail")
+    removal = change(description="the removal of mail", removed_identity="mail")
     facts = Facts(entries=(), changes=(removal, migration), client_certificates=(STANDALONE,))
     plan = plan_host(facts, DesiredState(agent_files={PLACES.config: config("mail")}, undone=[removal]))
-    assert (plan.routes.returning, plan.renewals.reclaimed) == ([MAIL], [STANDALONE])
+    assert plan.renewals.reclaimed == [STANDALONE]
+
+
+@pytest.mark.parametrize(("pending", "released"), [((), set()), (("b",), {"b"}), (("a",), set())])
+def test_access_that_a_killed_command_has_kept_ends_unless_the_entry_is_back(pending, released):
+    plan = plan_host(Facts(pending_releases=pending), DesiredState())
+    assert (plan.retirement.released, plan.is_empty) == (released, not released)
+
+
+def install(label, *, needs_route=True, is_ordered=False):
+    names = (f"{label}.test",)
+    enrollment = HostEnrollment("web", names, {"name": label}, "", needs_route=needs_route)
+    selection = SelectedCertificate(key=label, names=names)
+    order = CertificateOrder(selection=selection, candidate=Candidate(names=names, users=())) if is_ordered else None
+    return Binding(enrollment=enrollment, web_servers=[None if is_ordered else NGINX], order=order)
+
+
+@pytest.mark.parametrize(
+    ("entries", "routed", "bindings", "added", "restored", "removed"),
+    [
+        pytest.param("a b", "a b", [], "", "", "", id="nothing to do"),
+        pytest.param("a b", "a b", [install("c")], "c", "", "", id="a new certificate"),
+        pytest.param("a b", "a b", [install("c", needs_route=False)], "", "", "", id="a certificate with DNS-01"),
+        pytest.param("a b", "a", [], "", "b", "", id="a site was restored from a backup"),
+        pytest.param("a b", "a", [install("b")], "b", "", "", id="the install command for that site"),
+        pytest.param("a", "a b", [], "", "", "b", id="an entry was deleted manually"),
+        pytest.param("a", "a b", [install("c")], "c", "", "b", id="the next install command shows that removal"),
+        pytest.param("a", "a b", [install("b")], "", "", "", id="the entry comes back"),
+        pytest.param("", "a b", [], "", "", "a b", id="the last entry is gone"),
+    ],
+)
+def test_routes_of_a_web_server(*, entries, routed, bindings, added, restored, removed):
+    def list_labels(*changes):
+        return " ".join(sorted(edit.path.stem for change in changes for edit in change.edits))
+
+    web_servers = WebServers(on_port_80=NGINX, routed_names=frozenset(f"{label}.test" for label in routed.split()))
+    facts = Facts(
+        entries=entries.split(),
+        changes=(change(bindings=[A, B]),),
+        web_servers=web_servers,
+        relay_sockets=(RelaySocket.LOOPBACK,),
+    )
+    routes = plan_host(facts, DesiredState(bindings=bindings)).routes
+    assert (list_labels(routes.addition.change) if routes.addition else "") == added
+    assert (list_labels(routes.missing.change) if routes.missing else "") == restored
+    assert list_labels(*routes.removals.values()) == removed
+    assert bool(routes.closed_sockets) == (not entries)
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_refused_binding_stops_the_command_unless_it_is_part_of_a_migration(is_ordered):
+    facts = Facts(web_servers=WebServers(unswitchable_names=("b.test",)))
+    bindings = [install(label, is_ordered=is_ordered) for label in "bc"]
+    plan = plan_host(facts, DesiredState(bindings=bindings))
+    assert [item.identity for item in plan.bindings.items] == ["", "c"]
+    assert bool(plan.refusals) != is_ordered

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.plan import restoration
 from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
-from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import list_arguments
 from acme_manager.common.installation.host_commands import find_executable
-from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.support.program import NotInstalled
 from tests.support.self_signed import write_certificate
@@ -131,9 +131,10 @@ def predict_undo_rejections(module, setup: WebServerConfigChange) -> list[str]:
     """Apply a setup, and return the names that its undo warns about."""
     applied(setup)
     edits = [ConfigFileEdit(path=edit.path, before=edit.after, after=edit.before) for edit in setup.edits]
-    outcomes = restoration._predict_outcomes(module.WEB_SERVER, edits).outcomes
+    facts = HostFacts(AgentInstallation(edits[0].path.parent))
+    outcomes = facts.web_servers.predict_restoration(module.WEB_SERVER, edits).outcomes
     assert any(outcome.was_covered for outcome in outcomes)
-    rejections = restoration._list_rejections(outcomes, TrustStore(read_trusted_roots(None)))
+    rejections = restoration._list_rejections(facts, outcomes)
     return [rejection.split()[0] for rejection in rejections]
 
 

@@ -40,7 +40,6 @@ from acme_manager.agent.setup.targets.remote.trial import preview_delivery
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.state.matching import complete_install_entries
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict, make_flag_error
 from acme_manager.domain.targets.destination_questions import FINGERPRINT
 from acme_manager.domain.targets.model import fill_template, list_placeholders
@@ -85,7 +84,7 @@ class DestinationPlan:
         with self.draft.open_for_trial() as destination:
             result = trio.run(self._deploy, destination)
         self.draft.write_files(places.destination_logins)
-        write_config_file_atomically(places.config, editor.text.encode())
+        places.write_config(editor.text)
         if self.delivers:
             trio.run(self._record_saved_config)
         for file in self.obsolete_files:
