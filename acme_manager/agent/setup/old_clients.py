@@ -35,12 +35,12 @@ class RenewalStop:
     @property
     def is_automatic(self) -> bool:
         """Whether `apply` can stop the renewals. Only certbot has a setting for that."""
-        return self.certificate.client == CERTBOT and not self.obstacles
+        return self.certificate.client == CERTBOT and not (self.obstacles or self.certificate.forcing_jobs)
 
     @property
     def needs_user(self) -> bool:
         """Whether the user has work left. Only a job shows that lego still renews a certificate."""
-        if self.obstacles or self.certificate.client == ACME_SH:
+        if self.obstacles or self.certificate.forcing_jobs or self.certificate.client == ACME_SH:
             return True
         return self.certificate.client == LEGO and bool(self.certificate.jobs)
 
@@ -53,6 +53,9 @@ class RenewalStop:
             yield from (f"  {obstacle}" for obstacle in self.obstacles)
             yield "  Switch each service or script to the agent's files, and reload the services."
             yield f"  To stop the renewals regardless, {instruction}"
+        elif certificate.forcing_jobs:
+            yield f"\n{certificate} keeps its renewals, because `--force-renewal` ignores certbot's setting."
+            yield f"  Remove that option from {' and '.join(certificate.forcing_jobs)}, or from its script."
         elif self.is_automatic:
             yield f"\ncertbot will no longer renew its certificate {certificate.name}."
         else:

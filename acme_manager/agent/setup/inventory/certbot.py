@@ -99,6 +99,7 @@ def _read_certificate(
         hooks=describe_hooks(hooks, jobs),
         scripts=list_renewal_scripts(hooks, jobs),
         jobs=list(dict.fromkeys(job.description for job in jobs)),
+        forcing_jobs=[job.description for job in jobs if _forces_renewal(job, name)],
         is_renewed=is_autorenew_enabled(renewal_file),
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
         acme_host=extract_acme_host(settings.get("server", "")),
@@ -106,6 +107,11 @@ def _read_certificate(
         profile=next((settings[name] for name in _PROFILE_SETTINGS if settings.get(name)), ""),
         requires_profile=bool(settings.get("required_profile")),
     )
+
+
+def _forces_renewal(job: ScheduledJob, name: str) -> bool:
+    selected_names = job.list_values("--cert-name")
+    return job.has_flag("--force-renewal", "--renew-by-default") and (not selected_names or name in selected_names)
 
 
 def _has_foreign_paths(settings: Mapping[str, str], live_folder: Path) -> bool:

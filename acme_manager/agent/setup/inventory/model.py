@@ -38,6 +38,7 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     hooks: Sequence[str] = ()  # described without arguments, which may contain secrets
     scripts: Sequence[str] = ()  # part of the renewal, so not users of the certificate
     jobs: Sequence[str] = ()  # such as "the cron job in /etc/cron.d/lego"
+    forcing_jobs: Sequence[str] = ()  # that renew even if the automatic renewal is off
     is_renewed: bool = True
     needs_port_80: bool = False  # the client listens there during a renewal
     acme_host: str = ""  # of the CA's ACME server

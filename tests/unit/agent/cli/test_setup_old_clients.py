@@ -158,3 +158,10 @@ def test_host_without_certificates_of_the_agent_stops_nothing(empty_host):
 @pytest.mark.parametrize("flag", ["--undo", "--force", "--migrate", "--copy-tls-options"])
 def test_other_flags_are_refused(empty_host, flag):
     assert empty_host.setup(STOP, flag) == 2
+
+
+@pytest.mark.exhaustive
+def test_job_that_forces_renewals_is_named_instead_of_a_stop(host):
+    write(host.root, {"etc/cron.d/tls": "@weekly root certbot renew --force-renewal --cert-name b.test\n"})
+    assert (host.setup(STOP, "--yes"), host.list_stopped_renewals()) == (3, {"a.test"})
+    assert "Remove that option from the cron job in" in host.output
