@@ -13,6 +13,7 @@ from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.old_clients import OldClientLeaf
+from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import parse_check_ports
 
@@ -79,6 +80,8 @@ def add_old_file_facts(
             return observation
         listener = observation.listener
         is_local_web_server = listener.program in WEB_SERVER_PROGRAMS and not listener.service.container
+        # The install command switches no site that has only other names.
+        is_switchable = is_local_web_server and observation.site_match is not SiteMatch.OTHER_SITE
         stopped_clients = (
             old.client
             for old in old_leaves
@@ -87,7 +90,7 @@ def add_old_file_facts(
         return replace(
             observation,
             stopped_client=next(stopped_clients, ""),
-            has_install_command=is_installed_entry and is_local_web_server and not observation.has_export_hook,
+            has_install_command=is_installed_entry and is_switchable and not observation.has_export_hook,
         )
 
     return list(map(add_facts, observations))

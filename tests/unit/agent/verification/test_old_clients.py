@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,9 @@ from msgspec.structs import replace
 from acme_manager.agent.host import service_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import old_clients, services, verifier
+from acme_manager.agent.verification.attribution import add_old_file_facts
+from acme_manager.agent.verification.observations import ServedCertificateObservation
+from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host
@@ -120,3 +124,19 @@ async def test_site_that_returns_to_the_old_files_gets_the_fix(host, write, monk
     served = replace(served, names=type(served.names)([NAME, "shop.example.com"]))  # as after `certbot --expand`
     message = await find_fault()
     assert 0 < message.find(f"update {NAME} --add-domain shop.example.com`") < message.find("host add")
+
+
+@pytest.mark.parametrize("site_match", SiteMatch)
+def test_install_command_is_not_advised_for_a_site_of_other_names(site_match) -> None:
+    observation = ServedCertificateObservation(
+        identity=f"ca/{NAME}",
+        listener=TcpListener(LocalServiceId(session=1), "apache2", "0.0.0.0", 8448, frozenset()),
+        name=NAME,
+        leaf=Mock(),
+        status=Mock(),
+        verdict=Mock(),
+        site_match=site_match,
+        other_file=LIVE,
+    )
+    (advised,) = add_old_file_facts([Mock()], [observation], [])
+    assert advised.has_install_command == (site_match is not SiteMatch.OTHER_SITE)
