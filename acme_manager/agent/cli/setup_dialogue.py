@@ -73,7 +73,7 @@ def confirm_restoration(prompter: SettingPrompter, plan: HostPlan, action: str, 
     if assume_yes or not prompter.is_interactive:
         raise Conflict(
             "nothing was changed, because clients would reject the listed sites. Give these sites valid "
-            "certificates, or add --force. Removing the agent's package needs no undo"
+            "certificates, or add --force. To remove the agent's package, you don't need to restore the sites"
         )
     return prompter.ask_setting("--force", f"{action} anyway?", parse_yes_or_no, default="no")
 

@@ -88,7 +88,7 @@ class WebServerFacts:
         try:
             return WebServerConfigChange(edits=edits, outcomes=server.predict_outcomes(edits, no_certificate))
         except (WebServerRefused, WebConfigUnreadable) as error:
-            warning = f"The sites of {server.kind.name} can't be compared before and after the undo: {error}"
+            warning = f"The sites of {server.kind.name} can't be compared before and after the change: {error}"
             return WebServerConfigChange(edits=edits, warnings=[warning])
 
     def read_leaves(self, outcomes: Sequence[NameOutcome]) -> Mapping[Path, LeafCertificate]:

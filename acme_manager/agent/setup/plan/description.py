@@ -75,7 +75,7 @@ def _describe_restoration(restoration: Restoration) -> Iterator[str]:
     if restoration.skipped_sites:
         yield "\n  ".join(["\nWarning: these sites stay as they are:", *restoration.skipped_sites])
     if restoration.rejections:
-        yield "\n  - ".join(["\nClients will reject these sites after the undo:", *restoration.rejections])
+        yield "\n  - ".join(["\nClients will reject these sites afterwards:", *restoration.rejections])
 
 
 def _describe_routes(routes: RoutesPlan) -> Iterator[str]:
