@@ -149,14 +149,14 @@ class Trial:
             changes = [*describe_differences(before, answers), *(f"{name} has changed" for name in changed_files)]
             return [f"after a refusal, {change}" for change in (*changes, *await find_new_faults(answers))]
 
+        if "acme-manager host remove HOST" in output:  # a stopped agent can't update its status
+            await remove_hosts(self._server)
         if exit_code == _KILLED:
             self._is_interrupted = True
             await self._expect(find_new_faults)
         elif exit_code == _REFUSED:  # the command may first have continued or reverted a killed command
             await self._expect(find_new_faults if self._is_interrupted else find_changes)
         else:
-            if "acme-manager host remove HOST" in output:  # a stopped agent can't update its status
-                await remove_hosts(self._server)
             await self._check_finished_command()
         return exit_code, output
 
