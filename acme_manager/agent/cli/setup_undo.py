@@ -14,6 +14,7 @@ from acme_manager.agent.cli.setup_dialogue import (
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.undo import UNDO_ALL_COMMAND, Undo
 from acme_manager.agent.setup.facts import HostFacts
@@ -55,6 +56,9 @@ def _describe_abandoned_targets(before: AgentConfig, after: AgentConfig) -> Iter
     folders = {export.folder for entry in before.certificates for export in entry.exports}
     folders -= {export.folder for entry in after.certificates for export in entry.exports}
     yield from map(describe_abandoned_files, sorted(folders))
+    if after.common.certificate_dir:
+        for identity in sorted(before.certificates_by_identity.keys() - after.certificates_by_identity.keys()):
+            yield describe_abandoned_files(get_certificate_paths(after.common, identity).key.with_suffix(".*"))
     for export in before.trust_exports:
         if export.key not in after.trust_exports_by_key:
             yield describe_abandoned_trust_files(export)

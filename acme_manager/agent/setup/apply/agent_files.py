@@ -70,10 +70,8 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
     before = facts.config
     if before:
         forget_released_sites(before, plan.restoration.edits, desired.identity_without_sites)
-        # Without a remaining entry, the agent deletes no files, and would later report the removal as a mistake.
-        if desired.keeps_retired_files or not plan.retirement.remaining:
-            for identity in plan.retirement.removed:
-                forget_removed_entry(before.common, identity)
+        for identity in plan.retirement.removed:
+            forget_removed_entry(before.common, identity)
     for path, text in desired.agent_files.items():
         places.write_own_file(path, text)
     after = HostFacts(places).config

@@ -54,7 +54,6 @@ class DesiredState:
     replaced_certificates: Sequence[ClientCertificate] = ()  # of other clients, which keep renewing them for an undo
     service: TargetPlan | None = None  # a service or destination to add or change
     agent_files: Mapping[Path, str | None] = attrs.field(factory=dict)  # None deletes a file
-    keeps_retired_files: bool = False  # otherwise the agent deletes the files of removed entries
     identity_without_sites: str = ""  # of the entry whose web server is removed as a service
     restored: Sequence[ChangeRecord] = ()  # whose sites get their original state, the most recent first
     undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first

@@ -62,7 +62,6 @@ def build_state_without_service(facts: HostFacts, name: str, *, force: bool) -> 
         ),
         summary=[f"This removes {name} from {places.config}.", *removal.summary],
         agent_files={places.config: editor.text, **dict.fromkeys(removal.login_files)},
-        keeps_retired_files=True,
         identity_without_sites=service.identity if isinstance(service, LocalService) and not service.export else "",
         restored=removal.restored,
         force=force,

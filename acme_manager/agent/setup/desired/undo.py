@@ -52,7 +52,6 @@ class Undo:
                 *_describe_migration_undo(self._facts.migrations, self._undone),
             ],
             agent_files=self._agent_files,
-            keeps_retired_files=any(record.metadata.migration for record in self._undone),
             restored=self._undone,
             undone=self._undone,
             force=self._force,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 
 import pytest
+import trio
 
 from acme_manager.agent.cli import setup_install
 from acme_manager.agent.cli.service_change import change_service
@@ -14,7 +15,9 @@ from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import plan_host
+from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.installing_host import InstallingHost
 
@@ -62,6 +65,17 @@ def test_access_ends_with_the_command_after_a_kill(host, monkeypatch, is_undo):
     kill_after_the_agent_files(host, monkeypatch, host.undo if is_undo else lambda: host.remove("b.test"))
     assert host.install("a.test") == 0
     assert (host.released, host.list_routed_sites()) == ({"b.test"}, {"a.test"})
+
+
+def test_agent_forgets_the_certificate_of_an_undone_install_command(host):
+    """Otherwise the agent takes the site's older certificate for a use of the removed one, and raises an alert."""
+    assert host.install("b.test") == 0
+    common = host.places.load_config(pull_only=True).common
+    state_file = trio.run(open_state_file, common)
+    trio.run(state_file.mark_as_created_here, "b.test", Certificate(issuer="le", domain="b.test"))
+    host.undo()
+    assert not trio.run(open_state_file, common).entries
+    assert "b.test.* remain, but are no longer renewed" in host.output
 
 
 def test_undo_keeps_an_edit_that_follows_a_kill(host):
