@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import attrs
@@ -29,9 +29,14 @@ from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SE
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.common.errors import Conflict
-from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_FLAG
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 from acme_manager.domain.targets.model import Target, TargetGroup
+
+# The commands that take only --yes and --dry-run, by their attribute of SetupFlags.
+_SEPARATE_COMMANDS: Mapping[str, Callable[[AgentInstallation, SettingPrompter, SetupFlags], int]] = {
+    "copy_tls_options": copy_tls_options,
+    "stop_old_client": stop_old_clients,
+}
 
 
 def main(words: Sequence[str]) -> int:
@@ -44,7 +49,7 @@ def main(words: Sequence[str]) -> int:
                 f"acme-manager-client setup: --reload takes one of {', '.join(WEB_SERVERS)}, and no other flag"
             )
         return run_and_print_errors(lambda: _reload_web_server(WEB_SERVERS[flags.reload]))
-    _reject_flags_beside_separate_steps(flags)
+    _reject_flags_beside_separate_commands(flags)
     if flags.undo_all and not flags.undo:
         exit_with_usage_error("acme-manager-client setup: --all applies only to --undo: add --undo, or remove --all")
     if flags.force and not flags.undo:
@@ -78,13 +83,11 @@ def main(words: Sequence[str]) -> int:
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
-def _reject_flags_beside_separate_steps(flags: SetupFlags) -> None:
+def _reject_flags_beside_separate_commands(flags: SetupFlags) -> None:
     shared = SetupFlags(yes=flags.yes, dry_run=flags.dry_run, root=flags.root)
-    for name, is_set, allowed in (
-        ("copy-tls-options", flags.copy_tls_options, attrs.evolve(shared, copy_tls_options=True)),
-        (STOP_OLD_CLIENT_FLAG, flags.stop_old_client, attrs.evolve(shared, stop_old_client=True)),
-    ):
-        if is_set and attrs.asdict(flags) != attrs.asdict(allowed):
+    for attribute in _SEPARATE_COMMANDS:
+        if getattr(flags, attribute) and attrs.asdict(flags) != {**attrs.asdict(shared), attribute: True}:
+            name = attribute.replace("_", "-")
             exit_with_usage_error(
                 f"acme-manager-client setup: --{name} takes only --yes and --dry-run: remove the other flags"
             )
@@ -106,10 +109,9 @@ def _set_up_host(flags: SetupFlags) -> int:
     with lock_setup(places, is_dry_run=flags.dry_run):
         if flags.undo:
             return undo_setups(places, dialogue, flags)
-        if flags.copy_tls_options:
-            return copy_tls_options(places, dialogue, flags)
-        if flags.stop_old_client:
-            return stop_old_clients(places, dialogue, flags)
+        for attribute, run_command in _SEPARATE_COMMANDS.items():
+            if getattr(flags, attribute):
+                return run_command(places, dialogue, flags)
         retried = _find_request_to_retry(places) if flags.retry else None
         if isinstance(retried, InstallRequest):
             return _install(places, dialogue, flags, retried)
