@@ -20,11 +20,11 @@ from acme_manager.agent.setup.inventory.jobs import (
 )
 from acme_manager.agent.setup.inventory.model import ACME_SH, ClientCertificate
 from acme_manager.agent.setup.web_servers.host_files import (
-    find_in_home_folders,
     list_matching_paths,
     read_settings_text,
     select_absolute_paths,
 )
+from acme_manager.agent.web_config.client_folders import list_usual_client_folders
 from acme_manager.common.config.known_cas import extract_acme_host
 
 _HOME_OPTIONS = ("--home", "--config-home", "--cert-home", "LE_WORKING_DIR", "LE_CONFIG_HOME")
@@ -40,7 +40,7 @@ def read_certificates(
 ) -> Iterator[ClientCertificate]:
     """Yield the certificates in the users' home folders, and in the folders that the jobs or the services name."""
     homes = [
-        *find_in_home_folders(root, ".acme.sh"),
+        *list_usual_client_folders(root, ACME_SH),
         *(home for job in jobs for home in _list_job_homes(job)),
         *(file.parent.parent for file in used_files if file.suffix == ".cer"),
     ]

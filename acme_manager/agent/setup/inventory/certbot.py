@@ -16,12 +16,12 @@ from acme_manager.agent.setup.web_servers.host_files import (
     read_settings_text,
     select_absolute_paths,
 )
+from acme_manager.agent.web_config.client_folders import list_usual_client_folders
 from acme_manager.common.config.known_cas import extract_acme_host
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
 
-_DEFAULT_HOME = "etc/letsencrypt"
-_CLI_FILES = (f"{_DEFAULT_HOME}/cli.ini", "root/.config/letsencrypt/cli.ini")
+_CLI_FILES = ("etc/letsencrypt/cli.ini", "root/.config/letsencrypt/cli.ini")
 _HOOK_SETTINGS = ("pre_hook", "renew_hook", "deploy_hook", "post_hook")
 _HOOK_OPTIONS = ("--pre-hook", "--renew-hook", "--deploy-hook", "--post-hook")
 _PROFILE_SETTINGS = ("required_profile", "preferred_profile")  # in order of precedence
@@ -39,7 +39,7 @@ def read_certificates(
 ) -> Iterator[ClientCertificate]:
     """Yield the certificates in the default folder, and in the folders that certbot's jobs or the services name."""
     homes = [
-        root / _DEFAULT_HOME,
+        *list_usual_client_folders(root, CERTBOT),
         *select_absolute_paths(value for job in jobs for value in job.list_values("--config-dir")),
         *(file.parents[2] for file in used_files if file.match("live/*/*.pem")),
     ]

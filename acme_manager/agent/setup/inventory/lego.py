@@ -10,14 +10,13 @@ from acme_manager.agent.setup.inventory.jobs import ScheduledJob, describe_hooks
 from acme_manager.agent.setup.inventory.lego_config import expand_config_file
 from acme_manager.agent.setup.inventory.model import LEGO, ClientCertificate
 from acme_manager.agent.setup.web_servers.host_files import (
-    find_in_home_folders,
     list_matching_paths,
     read_settings_text,
     select_absolute_paths,
 )
+from acme_manager.agent.web_config.client_folders import list_usual_client_folders
 from acme_manager.common.config.known_cas import extract_acme_host
 
-_USUAL_HOMES = (".lego", "etc/lego", "var/lib/lego", "var/snap/lego/common/.lego")
 _CERTIFICATE_URL = re.compile(r'"certUrl"\s*:\s*"([^"]*)"')
 _FILE_SUFFIXES = (".crt", ".key", ".pem", ".pfx")
 _HOOK_OPTIONS = (
@@ -32,7 +31,7 @@ def read_certificates(
 ) -> Iterator[ClientCertificate]:
     """Yield the certificates in the usual folders, and in the folders that lego's jobs or the services name."""
     jobs = [expanded for job in jobs for expanded in expand_config_file(root, job)]
-    homes = [*find_in_home_folders(root, ".lego"), *list_matching_paths(root, *_USUAL_HOMES)]
+    homes = list_usual_client_folders(root, LEGO)
     for job in jobs:
         homes += select_absolute_paths(job.list_values("--path", "LEGO_PATH"))
         homes += [folder / ".lego" for folder in select_absolute_paths(job.list_values("cd", "WorkingDirectory"))]
