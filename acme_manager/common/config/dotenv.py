@@ -53,10 +53,15 @@ def read_dotenv(path: Path, *, literal: bool = False) -> DotenvVariables:
     """
     try:
         text = read_text_file(path)
-        return parse_dotenv(_DOLLAR.sub(r"\\$", text) if literal else text)
+        return parse_literal_dotenv(text) if literal else parse_dotenv(text)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise DotenvInvalid("not valid UTF-8: save the file as UTF-8", line) from None
+
+
+def parse_literal_dotenv(text: str) -> DotenvVariables:
+    """Parse assignments without expanding the variables in their values, as systemd does. Raises DotenvInvalid."""
+    return parse_dotenv(_DOLLAR.sub(r"\\$", text))
 
 
 def merge_environment(process_variables: Mapping[str, str], file_variables: Mapping[str, str] | None) -> dict[str, str]:

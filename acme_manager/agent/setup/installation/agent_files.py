@@ -188,13 +188,7 @@ class AgentInstallation:
     def _read_service_flags(self) -> Sequence[tuple[str, list[str]]]:
         """Return the service's flags: the name of each, and its one or two words. Raises Conflict."""
         with self._reporting_unreadable_defaults():
-            words = shlex.split(self._read_service_variables().get(FLAGS_VARIABLE, ""))
-        flags: list[tuple[str, list[str]]] = []
-        for word in words:
-            if word.startswith("-") or not flags:
-                flags.append((word.lstrip("-").partition("=")[0], []))
-            flags[-1][1].append(word)
-        return flags
+            return _split_service_flags(self._read_service_variables())
 
     def _update_service_flags(self, values: Mapping[str, str | bool]) -> None:
         """Set some of the service's flags, and keep the others. An empty value removes a flag."""
@@ -335,9 +329,25 @@ class AgentInstallation:
         """Return True if the service's flags include `--client.pull-only`. Raises Conflict."""
         return any(name == _PULL_FLAG for name, _ in self._read_service_flags())
 
+    def will_have_pull_only_flag(self, defaults_text: str) -> bool:
+        """Return True if the service has `--client.pull-only` once its defaults file has this text. Raises Conflict."""
+        with self._reporting_unreadable_defaults():
+            flags = _split_service_flags(dotenv.parse_literal_dotenv(defaults_text.removeprefix("\ufeff")))
+        return any(name == _PULL_FLAG for name, _ in flags)
+
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
         return _load_common_section(self, self.config.read_bytes()) if self.config.exists() else None
+
+
+def _split_service_flags(variables: Mapping[str, str]) -> Sequence[tuple[str, list[str]]]:
+    """Return the name of each flag in the service's variables, and its one or two words. Raises ValueError."""
+    flags: list[tuple[str, list[str]]] = []
+    for word in shlex.split(variables.get(FLAGS_VARIABLE, "")):
+        if word.startswith("-") or not flags:
+            flags.append((word.lstrip("-").partition("=")[0], []))
+        flags[-1][1].append(word)
+    return flags
 
 
 @lru_cache(maxsize=1)

@@ -15,8 +15,6 @@ from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict
 
-_PULL_ONLY_FLAG = "client.pull-only"
-
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Retirement:
@@ -70,7 +68,7 @@ def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) ->
     if planned_text is None and facts.config_text is not None:
         paths.update(facts.certificate_files)
     elif released and _keeps_installing_all(facts, agent_files):
-        obstacle = f"with --{_PULL_ONLY_FLAG}, the agent installs every certificate that its token can read"
+        obstacle = "with --client.pull-only, the agent installs every certificate that its token can read"
     elif removed and facts.common.certificate_dir:
         for identity in removed:
             paths.update(get_certificate_paths(facts.common, identity).list_public_paths())
@@ -80,5 +78,5 @@ def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) ->
 def _keeps_installing_all(facts: HostFacts, agent_files: Mapping[Path, str | None]) -> bool:
     """Return True if the agent will still install the certificates that have no entry."""
     if facts.places.defaults in agent_files:
-        return _PULL_ONLY_FLAG in (agent_files[facts.places.defaults] or "")
+        return facts.places.will_have_pull_only_flag(agent_files[facts.places.defaults] or "")
     return facts.installs_all_certificates

@@ -25,6 +25,7 @@ from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.common.errors import Conflict
+from acme_manager.common.installation.files import FLAGS_VARIABLE
 from acme_manager.domain.hosts.migration import SelectedCertificate
 
 NGINX = nginx.WEB_SERVER
@@ -220,6 +221,19 @@ def test_entry_stays_while_a_service_reads_its_files(facts, desired, removed, re
     plan = plan_host(facts, desired)
     assert plan.retirement.removed == removed
     assert (bool(plan.refusals), bool(plan.retirement.warnings)) == (result == "refused", result == "warning")
+
+
+@pytest.mark.parametrize(
+    ("defaults", "keeps_access"),
+    [
+        (None, False),
+        (f"{FLAGS_VARIABLE}='--client.pull-only'\n", True),
+        (f"# Add --client.pull-only to install all certificates.\n{FLAGS_VARIABLE}=''\n", False),
+    ],
+)
+def test_host_keeps_its_access_only_if_the_restored_flags_install_all_certificates(defaults, keeps_access):
+    plan = plan_host(Facts(entries=TWO_ENTRIES), DesiredState(agent_files={**WITHOUT_B, PLACES.defaults: defaults}))
+    assert bool(plan.retirement.access_obstacle) == keeps_access
 
 
 STOP = change(renewal_files=[RENEWAL_FILE], stopped_renewal_files=[RENEWAL_FILE])
