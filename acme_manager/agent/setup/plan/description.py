@@ -11,6 +11,7 @@ from acme_manager.agent.setup.plan.bindings import BindingsPlan
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
 from acme_manager.agent.setup.plan.restoration import Restoration
+from acme_manager.agent.setup.plan.retirement import Retirement
 from acme_manager.agent.setup.plan.routes import RouteAddition, RoutesPlan
 from acme_manager.agent.setup.sites.name_results import list_name_results
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, merge_edits
@@ -27,7 +28,7 @@ def describe_plan(plan: HostPlan) -> Iterator[str]:
     yield from _describe_restoration(plan.restoration)
     yield from _describe_routes(plan.routes)
     yield from _describe_renewals(plan.renewals)
-    yield from plan.retirement.warnings
+    yield from _describe_retirement(plan.retirement)
 
 
 def summarize_routes(routes: RoutesPlan) -> Iterator[str]:
@@ -76,6 +77,15 @@ def _describe_restoration(restoration: Restoration) -> Iterator[str]:
         yield "\n  ".join(["\nWarning: these sites stay as they are:", *restoration.skipped_sites])
     if restoration.rejections:
         yield "\n  - ".join(["\nClients will reject these sites afterwards:", *restoration.rejections])
+
+
+def _describe_retirement(retirement: Retirement) -> Iterator[str]:
+    identities = format_truncated_name_list(sorted(retirement.released))
+    if retirement.access_obstacle:
+        yield f"\nThe host can still read the key of {identities} afterwards: {retirement.access_obstacle}."
+    elif retirement.released:
+        yield f"\nThe agent will ask the server to end this host's access to {identities}."
+    yield from retirement.warnings
 
 
 def _describe_routes(routes: RoutesPlan) -> Iterator[str]:
