@@ -19,7 +19,10 @@ from acme_manager.common.errors import AcmeManagerError
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostPlan:
-    """Everything that a command will change. The confirmation and `--dry-run` print this value."""
+    """What a command will change. The confirmation and `--dry-run` print this value.
+
+    A migration's changes that depend on its orders are decided later: see docs/internals/agent.md.
+    """
 
     desired: DesiredState
     bindings: BindingsPlan
