@@ -212,8 +212,8 @@ def _advise_switch_from_other_file(
         install = f"run `acme-manager host add {quote(name)}`, and the printed command on this host"
         missing = sorted(other for other in observation.leaf.names if not is_name_covered(installed.names, other))
         if missing and shares_name(observation.leaf, installed):  # a report has no room for further sentences
-            options = " ".join(f"--add-domain {quote(other)}" for other in missing)
-            update = f"acme-manager certificate update {quote(name)} {options}"
+            domains = " --add-domain ".join(map(quote, missing))
+            update = f"acme-manager certificate update {quote(name)} --add-domain {domains}"
             return f"unless the additional names are unused, run `{update}`. Then {install}"
         return (
             f"{install}. That command switches the site from {observation.other_file}. Copy its changes into any "
