@@ -232,7 +232,8 @@ TRUST_INSTALL_COMMANDS = 35
 REVOKED_CREDENTIALS = 35
 ALERT_RECORDS = 35
 BINDING_GRANTS = 36
-NEWEST = 36
+SITE_SYNC = 37
+NEWEST = 37
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

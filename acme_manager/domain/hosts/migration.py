@@ -87,6 +87,7 @@ class ProposedCertificate:
     - `requires_profile`: true if the old client accepts no other profile.
     - `current_ca`: is compared with the issuer's CA, and is not stored.
     - `stops`: the renewals and hooks that will stop.
+    - `changed_uid`: only from `sync`: the UID of the host's certificate that gets `names`, instead of a new certificate.
     """
 
     key: str = ""
@@ -101,6 +102,7 @@ class ProposedCertificate:
     requires_profile: bool = False
     current_ca: CurrentCa | None = None
     stops: tuple[str, ...] = ()
+    changed_uid: str = ""
 
 
 @attrs.frozen(kw_only=True)

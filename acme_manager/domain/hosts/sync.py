@@ -1,0 +1,136 @@
+"""The messages of `acme-manager-client sync`, which an enrolled host sends with its own API token.
+
+A host first has its names verified and its wishes examined, which stores nothing. What the host then submits becomes a
+host migration, and continues with the messages in `migration.py`. All texts from the host are untrusted.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import attrs
+import msgspec
+
+from acme_manager.domain.hosts.migration import HostProposal
+
+SYNC_COMMAND = "sudo acme-manager-client sync"
+SYNC_API_PATH = "/sync"
+
+
+class NameStatus(enum.StrEnum):
+    """Where the server's HTTP request for a name has arrived.
+
+    - `reaches_host`: this host has answered at every address of the name.
+    - `shared`: this host has answered at some addresses, and another machine at others.
+    - `elsewhere`: only other machines have answered, or a site without a challenge route.
+    - `unreachable`: an address has not answered, which may be a fault of the server's own network.
+    - `missing`: the name has no address at which the issuer's CA could validate the name.
+    - `not_allowed`: the owner may not have the name, so the server has sent no request.
+    - `not_checked`: the server has sent no request for another reason, for example for a wildcard.
+    """
+
+    REACHES_HOST = "reaches_host"
+    SHARED = "shared"
+    ELSEWHERE = "elsewhere"
+    UNREACHABLE = "unreachable"
+    MISSING = "missing"
+    NOT_ALLOWED = "not_allowed"
+    NOT_CHECKED = "not_checked"
+
+
+class NameChallenge(msgspec.Struct, frozen=True, kw_only=True):
+    """A random `value` with which this host's relay answers the request for `token`, during one verification."""
+
+    token: str
+    value: str
+
+
+@attrs.frozen(kw_only=True)
+class NameVerificationParams:
+    """The `names` to verify, and the `token` of the challenge that the host's relay now answers.
+
+    Without a token, the server only looks the names up in DNS.
+    """
+
+    token: str = ""
+    names: tuple[str, ...] = ()
+
+
+class NameResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for one name. `detail` is a clause with the addresses and what has answered there."""
+
+    status: NameStatus
+    detail: str = ""
+
+
+class NameVerification(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for each name."""
+
+    names: dict[str, NameResult]
+
+
+@attrs.frozen(kw_only=True)
+class SyncExaminationParams:
+    """The new and changed certificates that a host wants, and the UIDs of those that the host would stop installing."""
+
+    proposal: HostProposal = HostProposal()
+    removed_uids: tuple[str, ...] = ()
+
+
+class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """What the server would do with one new or changed certificate.
+
+    - `confirmation_reason`: why a person has to confirm the request, even if all names reach the host. Empty if the
+      host's permission covers the request.
+    - `refusal`: why nobody can get the request fulfilled, with the fix.
+    - `needs_route`: true if the built-in HTTP-01 responder would validate the names.
+    - `existing_key`: the ID of a certificate with these names that a confirmation would give to the host.
+    - `other_holders`: what else uses a changed certificate. Such a certificate can't lose a name.
+    """
+
+    confirmation_reason: str = ""
+    refusal: str = ""
+    needs_route: bool = False
+    existing_key: str = ""
+    other_holders: tuple[str, ...] = ()
+
+
+class ExaminedRemoval(msgspec.Struct, frozen=True, kw_only=True):
+    """The ID of a certificate that the host would stop installing, and why the server would keep it, if so."""
+
+    certificate_key: str
+    keep_reason: str = ""
+
+
+class SyncExamination(msgspec.Struct, frozen=True, kw_only=True):
+    """The server's answer to a host's wishes.
+
+    - `issuer`: of new certificates.
+    - `has_permission`: true if the host may get certificates for the names that it answers for.
+    - `certificates`: by the proposal's keys.
+    - `removals`: by UID.
+    """
+
+    owner: str
+    issuer: str
+    has_permission: bool = False
+    certificates: dict[str, ExaminedCertificate] = {}
+    removals: dict[str, ExaminedRemoval] = {}
+
+
+@attrs.frozen(kw_only=True)
+class SyncParams:
+    """A host's new and changed certificates, and the UIDs of the certificates that the host has stopped installing.
+
+    The host chooses the `id` and the `secret` of the resulting migration at random, so the request can be repeated.
+    With `uses_permission`, the host's permission confirms the request, and each order needs a recent verification of
+    its names. Otherwise a person has to confirm the proposal, and `removed_uids` must be empty.
+    """
+
+    id: str = ""
+    secret: str = attrs.field(default="", repr=False)
+    host: str = ""
+    machine_id: str = ""
+    proposal: HostProposal = HostProposal()
+    removed_uids: tuple[str, ...] = ()
+    uses_permission: bool = False
