@@ -2,6 +2,8 @@
 
 A request that the server doesn't answer may be for another ACME client. The relay redirects such a request to the same
 path with a marker, and the web server's route leaves marked requests to the site.
+
+The relay itself answers the server's name challenges (`name_challenges.py`). Neither the server nor a site gets them.
 """
 
 from __future__ import annotations
@@ -11,13 +13,16 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
+from pathlib import Path
 
 import h11
 import trio
 
+from acme_manager.agent.relay.name_challenges import read_name_challenge
+from acme_manager.agent.relay.settings import SETTINGS_FILE
 from acme_manager.agent.relay.upstream import USER_AGENT, RelayResponse
 from acme_manager.common.net.h11_workaround import prevent_header_backtracking
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, NAME_CHALLENGE_PREFIX, PASS_MARKER, PROBE_TOKEN
 
 IDLE_TIMEOUT_SECONDS = 60.0
 CLIENT_TIMEOUT_SECONDS = 5.0  # for the whole request, and again for the response
@@ -28,13 +33,17 @@ _CHALLENGE_TARGET = re.compile(
 )
 _TOKEN_LENGTHS = range(22, 257)  # a CA's token is base64url, and has at least 128 bits (RFC 8555 section 8.3)
 _NO_CHALLENGE = RelayResponse(HTTPStatus.NOT_FOUND, b"this is not the URL of an ACME challenge\n")
+_NO_NAME_CHALLENGE = RelayResponse(HTTPStatus.NOT_FOUND, b"this host does not have that challenge\n")
 
 
 class RelayListener:
     """Answers one request on each connection. `fetch` returns the response for a token, within its own timeout."""
 
-    def __init__(self, fetch: Callable[[str], Awaitable[RelayResponse]]) -> None:
+    def __init__(
+        self, fetch: Callable[[str], Awaitable[RelayResponse]], challenge_folder: Path = SETTINGS_FILE.parent
+    ) -> None:
         self._fetch = fetch
+        self._challenge_folder = challenge_folder
         self._connections: list[trio.CancelScope] = []  # oldest first
         self._idle_timeout = trio.CancelScope()
 
@@ -77,6 +86,9 @@ class RelayListener:
     async def _answer(self, request: h11.Request) -> RelayResponse:
         target = _CHALLENGE_TARGET.fullmatch(request.target)
         token = target["token"].decode() if target else ""
+        if request.method == b"GET" and token.startswith(NAME_CHALLENGE_PREFIX):
+            value = read_name_challenge(self._challenge_folder, token)
+            return _NO_NAME_CHALLENGE if value is None else RelayResponse(HTTPStatus.OK, value)
         response = await self._ask_server(request, token)
         # A marked request has come through a route that leaves nothing to a site, or the relay has port 80 itself.
         if target is None or target["marker"] or token == PROBE_TOKEN or response.status is HTTPStatus.OK:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import attrs
@@ -47,8 +47,10 @@ from acme_manager.domain.endpoints.probe_report import DueChecksResponse, Endpoi
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
+from acme_manager.domain.hosts.sync import SYNC_API_PATH
 from acme_manager.domain.text.sanitize import refuse_private_keys
 
+_Response = TypeVar("_Response")
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}
 _MAX_CONNECTIONS = 16  # more than the number of concurrent steps in a run
 _IDLE_CONNECTION_SECONDS = 30.0
@@ -156,6 +158,21 @@ class ServerClient(FailoverClient):
             "POST", f"/invitation/migration{path}", msgspec.to_builtins(params), timeout=timeout, is_idempotent=True
         )
         return self._parse_response_document(lambda status: msgspec.convert(status, MigrationStatus), document)
+
+    async def send_sync_request(self, path: str, params: object, response_type: type[_Response]) -> _Response:
+        """Send one of the messages of `sync`. `path` is relative to SYNC_API_PATH, and empty for that route itself."""
+        try:
+            document = await self._send_write_request(
+                "POST", SYNC_API_PATH + path, msgspec.to_builtins(params), is_idempotent=True
+            )
+        except ServerRejectedRequest as error:
+            if error.status not in {httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED}:
+                raise
+            raise ServerRejectedRequest(
+                f"the server does not support `sync` ({error}): upgrade the server, on all nodes of a cluster",
+                error.status,
+            ) from error
+        return self._parse_response_document(lambda response: msgspec.convert(response, response_type), document)
 
     async def fetch_upgrade_script(self) -> str:
         """Return the shell script that upgrades the agent, from the first server that answers."""

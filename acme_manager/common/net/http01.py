@@ -5,3 +5,5 @@ PROBE_TOKEN = "is-this-acme-manager"  # noqa: S105 not a secret
 """No CA issues this token, so every node answers with its own not-found error."""
 PASS_MARKER = "acme-manager=pass"  # noqa: S105 not a secret
 """The query of a challenge request that a route leaves to the site, instead of sending the request to the relay."""
+NAME_CHALLENGE_PREFIX = "acme-manager-host-"
+"""Starts the tokens with which the server verifies that a name reaches one host. Relays never pass on such a token."""

@@ -15,6 +15,7 @@ from acme_manager.domain.hosts.migration import HostProposal
 
 SYNC_COMMAND = "sudo acme-manager-client sync"
 SYNC_API_PATH = "/sync"
+MAX_NAMES_PER_VERIFICATION = 250
 
 
 class NameStatus(enum.StrEnum):

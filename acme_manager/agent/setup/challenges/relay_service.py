@@ -70,7 +70,7 @@ def enable_relay(host: HostEnroller, socket: RelaySocket) -> None:
     drop_in = plan_sandbox_drop_in(places, SETTINGS_FILE.parent)
     flags = attrs.evolve(host.tls, config_path=str(places.config))
     settings = derive_relay_settings(flags, host.list_server_urls(), os.environ)
-    folder = _get_settings_folder(places)
+    folder = get_relay_folder(places)
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o755)
     write_relay_settings(folder / SETTINGS_FILE.name, settings)
@@ -97,16 +97,17 @@ def disable_relay(places: AgentInstallation, socket: RelaySocket) -> None:
         run_host_command(["systemctl", "stop", RELAY_SERVICE])  # a running relay holds the port
     _get_condition_file(places, socket).unlink()
     if not any(is_relay_enabled(places, other) for other in RelaySocket):
-        shutil.rmtree(_get_settings_folder(places))
+        shutil.rmtree(get_relay_folder(places))
 
 
-def _get_settings_folder(places: AgentInstallation) -> Path:
+def get_relay_folder(places: AgentInstallation) -> Path:
+    """Return the folder with the files that the relay reads."""
     return places.path / SETTINGS_FILE.parent.relative_to("/")
 
 
 def _get_condition_file(places: AgentInstallation, socket: RelaySocket) -> Path:
     """Return the file without which the socket unit does not start."""
-    return _get_settings_folder(places) / f"{socket.value}.enabled"
+    return get_relay_folder(places) / f"{socket.value}.enabled"
 
 
 def _is_loaded(unit: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import AsyncExitStack, asynccontextmanager
 from http import HTTPStatus
 
@@ -10,8 +11,10 @@ import trio
 from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
 
 from acme_manager.agent.relay import listener
+from acme_manager.agent.relay.name_challenges import publish_name_challenge
 from acme_manager.agent.relay.upstream import RelayResponse
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
+from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, NAME_CHALLENGE_PREFIX, PASS_MARKER, PROBE_TOKEN
 
 TOKEN = "a-_Z" * 11
 TARGET = ACME_CHALLENGE_PATH + TOKEN
@@ -23,7 +26,7 @@ def format_request(target=TARGET, method="GET", headers=""):
 
 
 @asynccontextmanager
-async def open_relay(status=HTTPStatus.OK):
+async def open_relay(status=HTTPStatus.OK, **options):
     """Yield a function that connects to a relay, and the tokens that the relay has passed on."""
     tokens = []
 
@@ -37,7 +40,7 @@ async def open_relay(status=HTTPStatus.OK):
     sockets = await trio.open_tcp_listeners(0, host="127.0.0.1")
     with trio.fail_after(10 * listener.IDLE_TIMEOUT_SECONDS):
         async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
-            nursery.start_soon(listener.RelayListener(fetch).serve_until_idle, sockets)
+            nursery.start_soon(listener.RelayListener(fetch, **options).serve_until_idle, sockets)
             yield connect, tokens
             nursery.cancel_scope.cancel()
 
@@ -83,6 +86,33 @@ async def test_token_without_a_response_is_redirected_once_and_the_probe_never(s
         assert f"Location: {MARKED}" in head
         for target in (MARKED, ACME_CHALLENGE_PATH + PROBE_TOKEN):
             assert await send(await connect(), format_request(target)) == status
+
+
+async def test_relay_answers_only_its_own_current_name_challenges_and_passes_on_none(tmp_path):
+    first, second, foreign = (NAME_CHALLENGE_PREFIX + letter * 43 for letter in "abc")
+    async with open_relay(challenge_folder=tmp_path) as (connect, tokens):
+
+        async def fetch(token):
+            stream = await connect()
+            await stream.send_all(format_request(ACME_CHALLENGE_PATH + token))
+            head, body = (await stream.receive_some()).decode().split("\r\n\r\n")
+            return body if head.split()[1] == "200" else int(head.split()[1])
+
+        with publish_name_challenge(tmp_path, first, "one"), publish_name_challenge(tmp_path, second, "two"):
+            assert [await fetch(token) for token in (first, second, foreign)] == ["one", "two", 404]
+            assert (tmp_path / first).stat().st_mode & 0o777 == 0o644
+            os.utime(tmp_path / first, (0, 0))  # as long after a killed command
+            assert await fetch(first) == 404
+            with publish_name_challenge(tmp_path, foreign, "three"):
+                assert sorted(file.name for file in tmp_path.iterdir()) == [second, foreign]
+        assert await fetch(second) == 404
+    assert (tokens, list(tmp_path.iterdir())) == ([], [])
+
+
+def test_name_challenge_is_not_written_outside_its_folder(tmp_path):
+    with pytest.raises(InvalidRequest, match="invalid token"), publish_name_challenge(tmp_path / "relay", "../a", "b"):
+        pass
+    assert not list(tmp_path.iterdir())
 
 
 async def test_silent_clients_do_not_lock_out_the_ca(monkeypatch, mock_clock):

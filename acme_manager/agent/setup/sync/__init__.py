@@ -1,0 +1,1 @@
+"""What only `sync` has: the verification of names, and its requests to the server."""
