@@ -124,15 +124,16 @@ def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[Manual
 
 def _encode_within_limit(report: host_report.AgentHostReport) -> dict[str, Any]:
     """Return the request body. Optional details of hundreds of certificates must not get the report rejected."""
-    without_services = report.without_services()
+    without_sites = report.without_sites()
+    without_services = without_sites.without_services()
     without_old_clients = without_services.without_old_clients()
-    without_sites = without_old_clients.without_verified_sites()
-    for candidate in (report, without_services, without_old_clients, without_sites):
+    without_verified_sites = without_old_clients.without_verified_sites()
+    for candidate in (report, without_sites, without_services, without_old_clients, without_verified_sites):
         body = host_report.host_report_to_json(candidate)
         text = json.dumps(body, separators=(",", ":"))
         if len(text) <= _MAX_BYTES_WITH_FACTS and text.count("{") <= MAX_BODY_OBJECTS:
             return body
-    return host_report.host_report_to_json(without_sites.without_facts().without_expiry())
+    return host_report.host_report_to_json(without_verified_sites.without_facts().without_expiry())
 
 
 class HostReportSender:

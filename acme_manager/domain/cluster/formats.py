@@ -132,6 +132,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 35 | `revoked-credentials/`; an older leader would not record what its offboardings revoke |
 | 35 | reports can have `old_clients`, and discovered certificates `replaced_by`; older nodes work without both |
 | 36 | the bindings of tokens have `grants`; older leaders would drop them, and an undo would leave the access |
+| 37 | host reports can have `sites`; older leaders would drop the sites, and end the alerts about their names |
 """
 
 from __future__ import annotations
@@ -233,6 +234,7 @@ REVOKED_CREDENTIALS = 35
 ALERT_RECORDS = 35
 BINDING_GRANTS = 36
 SITE_SYNC = 37
+REPORTED_SITES = 37
 NEWEST = 37
 
 RECORD_OWNER = ".acme-manager"

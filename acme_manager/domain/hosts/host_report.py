@@ -20,6 +20,7 @@ from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceF
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
 from acme_manager.domain.hosts.machine_id import validate_machine_id
+from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, MAX_SITE_NAMES, ReportedSite, sort_sites_by_urgency
 
 MAX_REPORTED_CERTIFICATES = 1000
 MAX_REASON_CHARACTERS = 500
@@ -248,13 +249,18 @@ class InstalledCertificate:
             return self
         return attrs.evolve(self, served=attrs.evolve(self.served, faults=None))
 
+    @property
+    def id_without_owner(self) -> str:
+        """The ID by which sites and manual steps refer to the certificate."""
+        return self.name or f"{self.issuer}/{self.domain}"
+
     def build_certificate_key(self, owner: str) -> str:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
 
     def is_server_version_refused(self, steps: Iterable[ManualStep]) -> bool:
         """Return True if a manual step says that the agent keeps this version, because the server's is older."""
-        identity = self.name or f"{self.issuer}/{self.domain}"
+        identity = self.id_without_owner
         return any(step.code == ManualStepCode.OLDER_VERSION and step.certificate == identity for step in steps)
 
 
@@ -284,6 +290,9 @@ class AgentHostReport:
     - `crls`: the CRLs that the agent has installed.
     - `machine_id`: an identifier that is derived from the machine ID and the hardware's UUID. With the token of an
       enrolled host, a second machine with the same name is listed as `<host>:<suffix>`.
+    - `sites`: up to 500 sites of the host's web servers, with up to 100 names in each list. Without the field, the
+      sites are unknown, as for agents of earlier releases. The server omits the sites if it lacks the room.
+    - `omitted_sites`: the number of further sites, which exceed that limit.
     """
 
     host: str = ""
@@ -295,6 +304,8 @@ class AgentHostReport:
     crls: tuple[InstalledCrl, ...] = ()
     manual_steps: tuple[ManualStep, ...] = ()
     machine_id: str = ""
+    sites: tuple[ReportedSite, ...] | None = None
+    omitted_sites: int = 0
 
     @property
     def delivering_host(self) -> str:
@@ -305,6 +316,16 @@ class AgentHostReport:
     def list_manual_steps(self) -> tuple[ManualStep, ...]:
         """Return the facts about `undone`, for an agent of any release."""
         return self.manual_steps or tuple(map(translate_manual_step, self.undone))
+
+    def with_sites(self, sites: Iterable[ReportedSite]) -> AgentHostReport:
+        """Return the report with these sites, within the limits of a report. The most urgent sites come first."""
+        ordered = sort_sites_by_urgency(map(_fit_site, sites))
+        reported = tuple(ordered[:MAX_REPORTED_SITES])
+        return attrs.evolve(self, sites=reported, omitted_sites=len(ordered) - len(reported))
+
+    def without_sites(self) -> AgentHostReport:
+        """Return the report as a release before format 37 knows it, where the sites are unknown."""
+        return attrs.evolve(self, sites=None, omitted_sites=0)
 
     def without_facts(self) -> AgentHostReport:
         """Return the report as a release before format 32 knows it."""
@@ -349,6 +370,8 @@ class AgentHostReport:
             self.undone,
             self.crls,
             self.manual_steps,
+            self.sites,
+            self.omitted_sites,
         )
 
 
@@ -362,6 +385,7 @@ for _report_class in (
     InstalledCertificate,
     UnmanagedCertificate,
     InstalledCrl,
+    ReportedSite,
     AgentHostReport,
 ):
     _converter.register_unstructure_hook(
@@ -428,8 +452,40 @@ def validate_host_report(report: AgentHostReport) -> None:
         )
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         errors += _validate_installed_crl(crl, f"crls/{index}/")
+    errors += _validate_sites(report)
     raise_validation_errors(errors)
     validate_machine_id(report.machine_id)
+
+
+def _validate_sites(report: AgentHostReport) -> Iterable[ValidationError]:
+    if report.omitted_sites < 0:
+        yield ValidationError("omitted_sites", "'omitted_sites' must not be negative")
+    sites = report.sites or ()
+    if len(sites) > MAX_REPORTED_SITES:
+        yield ValidationError("sites", f"'sites' has {len(sites)} elements; at most {MAX_REPORTED_SITES} are allowed")
+        return
+    for index, site in enumerate(sites):
+        yield from _validate_text_fields(f"sites/{index}/", _select_text_fields(site))
+        for list_name, names in site.name_lists.items():
+            field = f"sites/{index}/{list_name}"
+            if len(names) > MAX_SITE_NAMES or any(name != _fit_text_field(name) for name in names):
+                limits = f"{MAX_SITE_NAMES} names, each with at most {_MAX_FIELD_CHARACTERS} printable characters"
+                yield ValidationError(field, f"'{field}' may have at most {limits}")
+
+
+def _fit_site(site: ReportedSite) -> ReportedSite:
+    def fit_names(names: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(map(_fit_text_field, names[:MAX_SITE_NAMES]))
+
+    return attrs.evolve(
+        site,
+        web_server=_fit_text_field(site.web_server),
+        certificate=sanitize_report_text(site.certificate),
+        names=fit_names(site.names),
+        added_names=fit_names(site.added_names),
+        dropped_names=fit_names(site.dropped_names),
+        uncovered_names=fit_names(site.uncovered_names),
+    )
 
 
 def _validate_manual_steps(report: AgentHostReport) -> Iterable[ValidationError]:
@@ -506,7 +562,10 @@ def _validate_texts_and_probe(part: InstalledCertificate | ReportedService, path
 
 
 def _fit_text_field(text: str) -> str:
-    return "".join(character if character.isprintable() else "?" for character in text[:_MAX_FIELD_CHARACTERS])
+    text = text[:_MAX_FIELD_CHARACTERS]
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
 def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[ValidationError]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
 import attrs
 
 MAX_REPORTED_SITES = 500
+MAX_SITE_NAMES = 100  # in each list of one site
 
 
 class SiteStatus(enum.StrEnum):
@@ -30,6 +32,9 @@ class SiteStatus(enum.StrEnum):
     OWN_CERTIFICATE = "own_certificate"
 
 
+_PENDING_STATUSES = frozenset({SiteStatus.NEW, SiteStatus.NAMES_CHANGED, SiteStatus.OTHER_FILES, SiteStatus.REMOVED})
+
+
 @attrs.frozen(kw_only=True)
 class ReportedSite:
     """A site of nginx, Apache or HAProxy.
@@ -47,3 +52,23 @@ class ReportedSite:
     added_names: tuple[str, ...] = ()
     dropped_names: tuple[str, ...] = ()
     uncovered_names: tuple[str, ...] = ()
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether `sync` without arguments would change something for this site."""
+        return self.status in _PENDING_STATUSES
+
+    @property
+    def name_lists(self) -> dict[str, tuple[str, ...]]:
+        """The lists of names, by field."""
+        return {
+            "names": self.names,
+            "added_names": self.added_names,
+            "dropped_names": self.dropped_names,
+            "uncovered_names": self.uncovered_names,
+        }
+
+
+def sort_sites_by_urgency(sites: Iterable[ReportedSite]) -> list[ReportedSite]:
+    """Return the sites with uncovered names, then those that `sync` would change, then the others, each by name."""
+    return sorted(sites, key=lambda site: (not site.uncovered_names, not site.needs_sync, site.names, site.web_server))

@@ -10,6 +10,7 @@ from acme_manager.server.services.hosts.reports.record import HostReport
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
 _RESERVE_SHARE = 1 / 8  # of the total limit: extra room, so that one owner can't block the reports of the others
+_SITES_SHARE = 3 / 4  # of the total limit: above this share, reports lose their sites, to leave room for more hosts
 
 
 class ExceededLimit(NamedTuple):
@@ -51,6 +52,10 @@ class ReportCapacity:
         if not self._has_room_for(owner, size - (previous.size if previous else 0)):
             return ExceededLimit(f"the reports of all hosts have reached the total limit of {_MAX_TOTAL_BYTES} bytes")
         return None
+
+    def has_room_for_sites(self, previous: HostReport | None, size: int) -> bool:
+        """Return True if a report that has `size` bytes with its sites may keep them when it replaces `previous`."""
+        return self._total_bytes + size - (previous.size if previous else 0) <= _MAX_TOTAL_BYTES * _SITES_SHARE
 
     def _has_room_for(self, owner: str, added_bytes: int) -> bool:
         """Return True if an owner's reports may grow. Only owners with at most half of the limit get the reserve."""

@@ -62,6 +62,7 @@ def _merge_hidden_certificates(
         (*new.report.certificates, *hidden), key=lambda installed: installed.build_certificate_key(new.owner)
     )
     report = attrs.evolve(new.report, certificates=tuple(certificates))
+    report = _merge_sites_of_hidden_certificates(report, hidden, previous.report)
     return replace(
         new,
         report=report,
@@ -69,6 +70,24 @@ def _merge_hidden_certificates(
             installed.build_certificate_key(new.owner): previous.last_reported_at(installed) for installed in hidden
         },
     )
+
+
+def _merge_sites_of_hidden_certificates(
+    new: AgentHostReport, hidden: Sequence[InstalledCertificate], previous: AgentHostReport
+) -> AgentHostReport:
+    """Return the new report, in which the sites with another agent's certificate are as that agent has reported."""
+    if new.sites is None:
+        return attrs.evolve(new, sites=previous.sites, omitted_sites=previous.omitted_sites)
+    hidden_ids = {installed.id_without_owner for installed in hidden}
+    kept = [site for site in previous.sites or () if site.certificate in hidden_ids]
+    kept_names = {(site.web_server, site.names) for site in kept}
+    own = [
+        site
+        for site in new.sites
+        if site.certificate not in hidden_ids and (site.web_server, site.names) not in kept_names
+    ]
+    merged = new.with_sites([*own, *kept])
+    return attrs.evolve(merged, omitted_sites=merged.omitted_sites + new.omitted_sites)
 
 
 def _merge_crls_of_other_agents(new: HostReport, previous: HostReport, sender: str) -> HostReport:

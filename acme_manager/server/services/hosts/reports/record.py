@@ -34,7 +34,7 @@ OFFLINE_AFTER = timedelta(days=7)  # without a report
 UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
 # A restart can move a report's time back by this much, which must not make the host unverified.
 _STORE_INTERVAL_MILLISECONDS = UNVERIFIED_AFTER / 2 // timedelta(milliseconds=1)
-_MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
+MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -137,9 +137,9 @@ def check_report_size(host: HostReport) -> None:
         message = f"the owner name and the host name together exceed {max_name_bytes} bytes: use a shorter host name"
         raise InvalidRequest(message, "host")
     size = len(encode_host_report(host))
-    if size > _MAX_REPORT_BYTES:
+    if size > MAX_REPORT_BYTES:
         raise InvalidRequest(
-            f"the agent's status report has {size} bytes; at most {_MAX_REPORT_BYTES} are allowed per host: configure "
+            f"the agent's status report has {size} bytes; at most {MAX_REPORT_BYTES} are allowed per host: configure "
             "fewer certificates in this host's agent",
             "certificates",
         )
@@ -156,7 +156,14 @@ def rename_installed_certificate(report: AgentHostReport, old_key: str, renamed:
         else installed
         for key, installed in zip(keys, report.certificates, strict=True)
     )
-    return attrs.evolve(report, certificates=certificates)
+    if certificates == report.certificates or not report.sites:
+        return attrs.evolve(report, certificates=certificates)
+    old_id = old_key.removeprefix(f"{renamed.owner}/")
+    new_id = renamed.key.removeprefix(f"{renamed.owner}/")
+    sites = tuple(
+        attrs.evolve(site, certificate=new_id) if site.certificate == old_id else site for site in report.sites
+    )
+    return attrs.evolve(report, certificates=certificates, sites=sites)
 
 
 def encode_host_report(host: HostReport) -> bytes:

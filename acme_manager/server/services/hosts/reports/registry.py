@@ -59,6 +59,7 @@ from acme_manager.server.services.hosts.reports.machines import Agent, MachineIn
 from acme_manager.server.services.hosts.reports.merging import REFRESH_INTERVAL_MS, merge_report, track_current_senders
 from acme_manager.server.services.hosts.reports.record import (
     HOST_REPORTS,
+    MAX_REPORT_BYTES,
     OFFLINE_AFTER,
     REPORT_PREFIX,
     UNVERIFIED_AFTER,
@@ -156,7 +157,18 @@ class HostReportRegistry:
             report = report.without_pending_deliveries()
         if self._shared.get_data_format() < formats.AUTOMATIC_ENDPOINTS:
             report = report.without_verified_sites()
+        if self._shared.get_data_format() < formats.REPORTED_SITES:
+            report = report.without_sites()
         return report
+
+    def _drop_sites_without_room(self, sent: HostReport, previous: HostReport | None) -> HostReport:
+        """Return the report without its sites if they could get a report refused, or an offline host removed."""
+        if not sent.report.sites:
+            return sent
+        size = len(encode_host_report(sent))
+        if size <= MAX_REPORT_BYTES and self._capacity.has_room_for_sites(previous, size):
+            return sent
+        return replace(sent, report=sent.report.without_sites())
 
     def accept_report(
         self,
@@ -179,6 +191,7 @@ class HostReportRegistry:
         now = to_unix_milliseconds(self._clock.now())
         sent = HostReport(owner=owner, report=report, at=now, size=0, machine=machine)
         previous = self._reports.get(sent.key)
+        sent = self._drop_sites_without_room(sent, previous)
         new = merge_report(sent, previous, sender, can_see)
         if new is None:
             return
