@@ -52,7 +52,7 @@ from acme_manager.domain.limits.ca_rate_limits import (
     RenewalExemption,
     get_rate_limit_preset,
 )
-from acme_manager.domain.orders.http_challenge import to_stored_challenge_name
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN, to_stored_challenge_name
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 
 # DNS-01: the credentials for writing records, and the name servers to query.
@@ -276,6 +276,11 @@ class IssuerConfig:
     def selects_challenge(self) -> bool:
         """Whether the default challenge depends on the DNS credentials that exist for a certificate's names."""
         return self.is_stored and self.type == ACME and not (self.dns_challenge or self.http_challenge)
+
+    @property
+    def can_use_builtin_http01(self) -> bool:
+        """Whether this is an ACME issuer whose default challenge can be the built-in HTTP-01 responder."""
+        return self.selects_challenge or (self.type == ACME and self.http_challenge == STORED_BUILTIN)
 
     @property
     def has_valid_contacts(self) -> bool:

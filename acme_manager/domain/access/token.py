@@ -25,6 +25,7 @@ from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.holder import HOLDER_RULES, HolderRules, TokenHolder, derive_holder
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.refs import Ref
@@ -147,6 +148,7 @@ class Token:
     token_name: str = ""  # unique among the tokens of the owner
     stored_provenance: TokenProvenance | None = None
     machine: str = ""  # a MachineKind, or empty; decisions use `holder` and `rules`
+    sync_permission: SyncPermission | None = None  # widens no right of the token itself
 
     @property
     def provenance(self) -> TokenProvenance:
@@ -534,6 +536,8 @@ def token_to_json(token: Token) -> dict[str, Any]:
         values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.stored_provenance))  # without tuples
     if token.stored_bindings:
         values["bindings"] = msgspec.json.decode(msgspec.json.encode(token.stored_bindings))
+    if token.sync_permission is not None:
+        values["sync_permission"] = msgspec.to_builtins(token.sync_permission)
     if token.renewal is not None:
         values["renewal"] = {name: value for name, value in attrs.asdict(token.renewal).items() if value}
     return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if value}
@@ -579,6 +583,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         has_read_only_bindings=record.get("has_read_only_bindings") is True,
         renewal=renewal,
         stored_provenance=msgspec.convert(record.get("provenance"), TokenProvenance | None),
+        sync_permission=msgspec.convert(record.get("sync_permission"), SyncPermission | None),
         **values,
     )
 

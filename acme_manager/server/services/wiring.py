@@ -393,7 +393,7 @@ def _build_administration(
         analyze_revocations=analyze_revocations,
     )
     deps.tasks.add_subscriptions(approvals.subscribed)
-    enrollment = build_host_enrollment(deps, access)
+    enrollment = build_host_enrollment(deps, core, access)
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
     deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
     impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, deployments)

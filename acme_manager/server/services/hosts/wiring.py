@@ -19,6 +19,7 @@ from acme_manager.server.services.features.discovery.expiry import DiscoveredExp
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
@@ -48,6 +49,7 @@ class HostServices:
     renames: HostRenames
     identify_versions: Callable[[str, AgentHostReport], Awaitable[AgentHostReport]]  # receives the owner and a report
     enrollment: HostEnrollment
+    sync_permissions: SyncPermissions
     token_binder: HostTokenBinder
     access: HostAccessInspector
     token_users: TokenUsers
@@ -56,10 +58,17 @@ class HostServices:
     streams: AgentStreams
 
 
-def build_host_enrollment(deps: NodeDeps, access: AccessServices) -> HostEnrollment:
+def build_host_enrollment(deps: NodeDeps, core: CoreServices, access: AccessServices) -> HostEnrollment:
     """Build the service that exchanges enrollment codes for tokens."""
+    sync_permissions = SyncPermissions(
+        deps=deps, identities=access.identities, reports=core.host_reports, token_users=core.token_users
+    )
     return HostEnrollment(
-        invitations=access.invitations, commands=access.install_commands, tokens=access.tokens, state=deps.state
+        invitations=access.invitations,
+        commands=access.install_commands,
+        tokens=access.tokens,
+        state=deps.state,
+        sync_permissions=sync_permissions,
     )
 
 
@@ -109,6 +118,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         renames=renames,
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,
+        sync_permissions=enrollment.sync_permissions,
         token_binder=core.host_token_binder,
         access=inspector,
         token_users=core.token_users,

@@ -58,6 +58,7 @@ from acme_manager.server.services.access.tokens.installs import find_bound_certi
 from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
@@ -109,6 +110,7 @@ class HostEnrollment:
     commands: InstallCommands
     tokens: Tokens
     state: ClusterState
+    sync_permissions: SyncPermissions
 
     async def create_enrollment_code(
         self, certificate: Certificate, creator: InstallCommandCreator

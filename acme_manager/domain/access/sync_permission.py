@@ -1,0 +1,18 @@
+"""A host's permission to get certificates for the names that it answers for, without a person's confirmation."""
+
+from __future__ import annotations
+
+import msgspec
+
+from acme_manager.domain.access.origin import CredentialOrigin
+
+
+class SyncPermission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Lets the host that holds a token order certificates from one issuer, for the token's owner.
+
+    `issuer_uid` is empty unless the issuer has the name of an earlier issuer.
+    """
+
+    issuer: str
+    issuer_uid: str = ""
+    granted_by: CredentialOrigin
