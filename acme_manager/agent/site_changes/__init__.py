@@ -1,1 +1,1 @@
-"""Compares a host's sites with its certificates. `sync` applies the differences, and the agent's service reports them."""
+"""Compares a host's sites with its certificates, for `sync` and for the reports of the agent's service."""

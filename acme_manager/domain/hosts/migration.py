@@ -87,7 +87,7 @@ class ProposedCertificate:
     - `requires_profile`: true if the old client accepts no other profile.
     - `current_ca`: is compared with the issuer's CA, and is not stored.
     - `stops`: the renewals and hooks that will stop.
-    - `changed_uid`: only from `sync`: the UID of the host's certificate that gets `names`, instead of a new certificate.
+    - `changed_uid`: only from `sync`: the UID of the host's existing certificate that gets `names`.
     """
 
     key: str = ""

@@ -74,7 +74,7 @@ class NameVerification(msgspec.Struct, frozen=True, kw_only=True):
 class SyncExaminationParams:
     """The new and changed certificates that a host wants, and the UIDs of those that the host would stop installing."""
 
-    proposal: HostProposal = HostProposal()
+    proposal: HostProposal = attrs.field(factory=HostProposal)
     removed_uids: tuple[str, ...] = ()
 
 
@@ -132,6 +132,6 @@ class SyncParams:
     secret: str = attrs.field(default="", repr=False)
     host: str = ""
     machine_id: str = ""
-    proposal: HostProposal = HostProposal()
+    proposal: HostProposal = attrs.field(factory=HostProposal)
     removed_uids: tuple[str, ...] = ()
     uses_permission: bool = False
