@@ -1,10 +1,13 @@
-"""An alert as one reader gets it: problems with one fix, and the problems that follow from them."""
+"""An alert as one reader gets it: problems with one fix, and the problems that follow from them.
+
+This is the only module that constructs an `Alert`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cached_property
 
 from msgspec.structs import replace
@@ -12,9 +15,9 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry, select_steps
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.silence import compute_subject_digest
+from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.alerts.visibility import Reader, can_fix, can_see
 from acme_manager.domain.health.health import rate_outage
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -74,27 +77,37 @@ class ActiveAlert:
         """The text of the roots, with the severity and the times of the whole alert."""
         describe = self.roots[0].describe or describe_from_runbook
         try:
-            alert = describe(self.roots, self.reader)
-            _refuse_notification_fields(alert)
+            text = describe(self.roots, self.reader)
         except Exception as error:  # noqa: BLE001 one rule's text must not hide all alerts
-            alert = _describe_after_error(self.roots, self.reader, error)
-        escalations = [alert.worse, *(problem.escalated_at for problem in self.problems)]
+            text = _describe_after_error(self.roots, self.reader, error)
+        key = text.alert_key or self.roots[0].group_key
+        escalations = [text.repeated_at, *(problem.escalated_at for problem in self.problems)]
         owners = {problem.subject.owner for problem in self.roots}
-        return replace(
-            alert,
-            key=f"caused by {self.foreign_cause_digest}" if self.foreign_cause else alert.key,
+        return Alert(
+            key=f"caused by {self.foreign_cause_digest}" if self.foreign_cause else key,
             severity=self.severity,
             by=self.outage_at,
             worse=max(filter(None, escalations), default=None),
             urgent=any(problem.is_urgent for problem in self.problems),
             owner=owners.pop() if len(owners) == 1 else "",
+            title=text.title,
+            detail=text.detail,
+            reason=text.reason,
+            steps=text.steps,
+            fixes=text.fixes,
+            runbook_key=text.runbook_key,
+            page=text.page,
+            action=text.action,
+            deleted=text.deleted,
+            since=text.since,
+            until=text.until,
+            supersedes=text.supersedes,
         )
 
 
-def _refuse_notification_fields(text: Alert) -> None:
-    """Raise ValueError if a rule's text has fields that notifications derive from the problems."""
-    if text.cause or text.parts or text.outages or text.episode or text.urgent:
-        raise ValueError("`describe` can't control notifications: set `group`, `notified_as` or `is_urgent` instead")
+def summarize_problem(problem: Problem, reader: Reader) -> Alert:
+    """Return the alert about one problem outside a problem list. A near outage doesn't raise the severity."""
+    return ActiveAlert(roots=[problem], reader=reader, at=datetime.fromtimestamp(0, UTC)).summary
 
 
 def describe_who_can_fix(runbook_key: str) -> str:
@@ -105,32 +118,26 @@ def describe_who_can_fix(runbook_key: str) -> str:
     return entry.user_advice or _HIDDEN_CAUSE_NOTE
 
 
-def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> Alert:
+def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text of problems with one code. Each placeholder in the title lists the names of all problems."""
     first = problems[0]
     fix = first.fix
     if fix.read_only_page and not can_fix(reader, first.subject):
         fix = Fix(fix.read_only_page)
     reason = _merge_texts([problem.reason for problem in problems])
-    alert = Alert(key=first.group_key, severity=first.severity, title=first.title).with_advice(reason, ())
+    text = AlertText(title=first.title).with_advice(reason, ())
     if not first.title or find_runbook_entry(first.code):
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
-        alert = build_runbook_alert(
-            alert.key,
-            first.code,
-            *names,
-            reason=reason,
-            for_owner=not reader.is_admin,
-            defining_files=first.defining_files,
+        text = build_runbook_text(
+            first.code, *names, reason=reason, for_owner=not reader.is_admin, defining_files=first.defining_files
         )
     detail = _merge_texts([problem.detail for problem in problems])
     if detail or first.steps:
-        alert = alert.with_advice(detail or alert.reason, first.steps)
+        text = text.with_advice(detail or text.reason, first.steps)
     return replace(
-        alert,
-        severity=first.severity,
-        title=first.title or alert.title,
+        text,
+        title=first.title or text.title,
         since=min((problem.since for problem in problems if problem.since), default=None),
         until=first.until,
         page=fix.page,
@@ -149,7 +156,7 @@ def _merge_texts(texts: Sequence[str]) -> str:
     return " ".join(sentences)
 
 
-def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Exception) -> Alert:
+def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Exception) -> AlertText:
     """Return the runbook's general text. The error's message is left out, because the reader may not see all facts."""
     first = problems[0]
     entry = find_runbook_entry(first.code)
@@ -160,5 +167,4 @@ def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Ex
         f"Details are missing because of an internal error ({type(error).__name__}). Please report this as a bug.",
     ]
     steps = select_steps(first.code, is_admin=reader.is_admin, defining_files=first.defining_files)
-    alert = Alert(key=first.group_key, severity=first.severity, title=title, runbook_key=first.code)
-    return alert.with_advice(" ".join(filter(None, sentences)), steps)
+    return AlertText(title=title, runbook_key=first.code).with_advice(" ".join(filter(None, sentences)), steps)

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.alerts.advice import Steps, format_advice
+from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.runbook import build_runbook_link
 from acme_manager.domain.alerts.severity import Severity
 
@@ -22,7 +22,9 @@ def get_page_name(page: str) -> str:
 class Alert(msgspec.Struct, frozen=True, kw_only=True):
     """An active alert. `key` identifies the alert for as long as it lasts, even if its text changes.
 
-    - `reason`, `steps`: what is wrong, and what to do. `with_advice` joins both into `detail`.
+    Only active_alert.py constructs alerts. A rule returns a `Problem`.
+
+    - `reason`, `steps`: what is wrong, and what to do. `detail` joins both.
     - `page`: the UI page with details; `action` is the action that this page offers.
     - `until`: when the alert ends automatically.
     - `by`: when TLS clients will be affected.
@@ -63,11 +65,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     owner: str = ""
     reason: str = ""
     steps: Steps = ()
-
-    def with_advice(self, reason: str, steps: Steps) -> Alert:
-        """Return the alert with a reason and steps, and with both as its `detail`."""
-        detail = f"{reason} {format_advice(steps)}".strip()
-        return msgspec.structs.replace(self, detail=detail, reason=reason, steps=steps)
 
     @property
     def link(self) -> str:

@@ -11,10 +11,10 @@ from typing import TypeVar
 import msgspec
 
 from acme_manager.domain.alerts.advice import Steps
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.health.condition import CertificateCondition
 from acme_manager.domain.health.health import HealthProblem
@@ -119,7 +119,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     group: str = ""  # problems with the same group have the same code and fix, and share an alert and its silence
     facts: ProblemFacts | None = None  # the rule's evidence, for `describe` and for linking causes
-    describe: Callable[[Sequence[Problem], Reader], Alert] | None = None  # writes a group's text, instead of `code`
+    describe: Callable[[Sequence[Problem], Reader], AlertText] | None = None  # replaces `describe_from_runbook`
 
     is_summary: bool = False  # stands for the alerts that a list leaves out
     needs_person: bool = True  # if not, receivers are not notified

@@ -10,10 +10,9 @@ from msgspec.structs import replace
 
 from acme_manager.common.portable.object_ids import append_owner
 from acme_manager.common.util.paging import SortKey
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.titles import build_page_url
@@ -119,8 +118,8 @@ def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem,
     )
 
 
-def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: datetime) -> Alert:
-    """Return one alert for an owner's endpoints with one kind of problem. Each new endpoint or outage notifies."""
+def describe_endpoints(code: str, statuses: Sequence[EndpointStatus], now: datetime) -> AlertText:
+    """Return the text for an owner's endpoints with one kind of problem. Each new endpoint or outage notifies."""
     reasons = (reason for status in statuses for reason in status.health.reasons if reason.code == code)
     health = evaluate_health(reasons, now)
     starts = [problem.since for status in statuses for problem in status.state.problems if problem.code == code]
@@ -135,15 +134,10 @@ def build_endpoint_alert(code: str, statuses: Sequence[EndpointStatus], now: dat
     if len(health.reasons) > len(lines):
         lines.append(f"Further problems, not listed here: {len(health.reasons) - len(lines):,}.")
     runbook_keys = {reason.runbook_key for reason in health.reasons}
-    return build_runbook_alert(
-        health.reasons[0].alert_key,
-        runbook_keys.pop() if len(runbook_keys) == 1 else code,
-        subject,
-        reason="\n".join(lines),
-        severity=health.severity,
+    runbook_key = runbook_keys.pop() if len(runbook_keys) == 1 else code
+    return replace(
+        build_runbook_text(runbook_key, subject, reason="\n".join(lines), page=page),
+        alert_key=health.reasons[0].alert_key,
         since=datetime.fromtimestamp(min(starts), UTC),
-        worse=max([datetime.fromtimestamp(max(starts), UTC), *outage_starts]),
-        by=health.outage_at,
-        page=page,
-        owner=first.owner,
+        repeated_at=max([datetime.fromtimestamp(max(starts), UTC), *outage_starts]),
     )

@@ -9,10 +9,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import load_runbook_entries, select_steps
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.health.condition import (
     BlockingSetting,
     CertificateCondition,
@@ -112,7 +114,9 @@ def test_raw_error_is_kept_whole_in_the_details(conditions):
 
 
 def test_alert_starts_with_the_summary_and_folds_the_raw_error():
-    explanation = explain_alert(build_runbook_alert("config.yml", "config.yml", reason="common.ring_keys: too short"))
+    explanation = explain_alert(
+        summarize_problem(Problem(key="config.yml", code="config.yml", reason="common.ring_keys: too short"), Reader())
+    )
     assert explanation.cause == "The previous configuration stays in use."
     assert explanation.error == "common.ring_keys: too short."
 

@@ -20,7 +20,7 @@ from dns.rdtypes.tlsabase import TLSABase
 from acme_manager.common.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
-from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
@@ -140,7 +140,8 @@ class TlsaMonitor:
         result = self.get_last_result(certificate)
         if result is None or result.worst_problem is None:
             return
-        alert = describe_from_runbook([self._build_problem(certificate, result, result.worst_problem)], Reader())
+        problem = self._build_problem(certificate, result, result.worst_problem)
+        alert = summarize_problem(problem, Reader())
         yield HealthReason(
             code=ReasonCode.DANE_MISMATCH,
             message=format_as_sentence(alert.title),

@@ -13,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.common.ports.cluster import ClusterPort
-from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
@@ -77,7 +77,7 @@ class NodeAlertExchange:
 
 
 def _encode_problems(problems: Iterable[Problem]) -> bytes:
-    return msgspec.json.encode([describe_from_runbook([problem], Reader()) for problem in problems])
+    return msgspec.json.encode([summarize_problem(problem, Reader()) for problem in problems])
 
 
 def _to_problem(alert: Alert) -> Problem:

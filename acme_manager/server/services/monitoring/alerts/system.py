@@ -16,12 +16,13 @@ from acme_manager.common.errors import HookFailed, StorageUnavailable, WrongStor
 from acme_manager.common.observability.recent_warnings import LoggedWarning
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import ClusterPort
-from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.active_alert import describe_from_runbook, summarize_problem
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES, ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Blockage, Fix, Problem, Symptoms
 from acme_manager.domain.alerts.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.cluster import formats
@@ -408,12 +409,12 @@ def _has_established_leader(context: SystemAlertContext) -> bool:
     return elected_at is None or abs(context.clock.now() - elected_at) >= _LEADER_START_PERIOD
 
 
-def _describe_workers(problems: Sequence[Problem], reader: Reader) -> Alert:
-    alert = describe_from_runbook(problems, reader)
+def _describe_workers(problems: Sequence[Problem], reader: Reader) -> AlertText:
+    text = describe_from_runbook(problems, reader)
     if len(problems) == 1:
-        return replace(alert, key=problems[0].key)
+        return replace(text, alert_key=problems[0].key)
     nodes = format_truncated_name_list(sorted({problem.names[1] for problem in problems}))
-    return replace(alert, title=f"{len(problems)} workers are failing on {nodes}")
+    return replace(text, title=f"{len(problems)} workers are failing on {nodes}")
 
 
 def find_moved_renewal_windows(context: SystemAlertContext) -> Iterator[Problem]:
@@ -485,7 +486,7 @@ def get_no_leader_alert(context: SystemAlertContext) -> Alert | None:
     for problem in _find_missing_leader(context):
         if problem.key == NO_LEADER_ALERT_KEY:
             episode = str(context.cluster.get_statistics().get("leader_since") or "")
-            return replace(describe_from_runbook([problem], Reader()), episode=episode)
+            return replace(summarize_problem(problem, Reader()), episode=episode)
     return None
 
 

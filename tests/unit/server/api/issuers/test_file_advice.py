@@ -9,9 +9,11 @@ import pytest
 
 from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import DnsFailed
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.explanation import explain_alert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import DefiningFiles, load_runbook_entries
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.visibility import Reader
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.issuers.issuer_settings import send
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -24,7 +26,9 @@ EDITS_STORED_ENTRY = re.compile(
 def test_no_runbook_entry_edits_a_file_entry_in_the_web_ui():
     files = DefiningFiles(issuer="/etc/file", dns_credentials="/etc/file")
     for key, entry in load_runbook_entries().items():
-        alert = build_runbook_alert("key", key, "name", reason="It failed", defining_files=files)
+        alert = summarize_problem(
+            Problem(key="key", code=key, names=("name",), reason="It failed", defining_files=files), Reader()
+        )
         assert not EDITS_STORED_ENTRY.search(alert.detail), key
         assert ("/etc/file" in explain_alert(alert).advice) is any(step.edits for step in entry.steps), key
 

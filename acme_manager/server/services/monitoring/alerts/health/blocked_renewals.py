@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.silence import compute_subject_digest
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import ANY_OWNER, Reader, Subject, Visibility, can_see
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_page_url, format_certificate_title
@@ -101,7 +101,7 @@ def _build_problem(blocker: Problem, certificates: Sequence[Certificate], outage
     )
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     certificates = [
         certificate for facts in select_facts(problems, _BlockedCertificates) for certificate in facts.certificates
     ]

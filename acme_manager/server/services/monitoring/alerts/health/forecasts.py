@@ -9,14 +9,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.forecast import (
     FORECAST_HORIZON_SECONDS,
     OutageForecast,
     PredictedOutage,
 )
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
-from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_host_page_url
@@ -60,43 +60,44 @@ async def explain_outage(
             return existing
     reason = outage.reason
     if reason is None or outage.host:
-        return _explain_host_outage(sources, outage)
+        return summarize_problem(_build_host_problem(sources, outage), Reader())
     if reason.code == ReasonCode.RENEWAL_BLOCKED:
         return obstacles.describe_cause(key, reader)
     severity = rate_outage(datetime.fromtimestamp(outage.at, UTC), sources.deps.clock.now())
-    alert = Alert(
+    problem = Problem(
         key=key or outage.certificate,
+        code="",
         severity=severity,
         title=reason.message,
         detail=reason.render_advice(is_admin=reader.is_admin),
     )
     if outage.unmanaged is not None:
-        return alert
+        return summarize_problem(problem, reader)
     certificate_id = CertificateId.from_key(outage.certificate)
     condition = (await sources.catalogue.get_entry(certificate_id)).condition
     if condition.code == reason.code:  # an expiry's condition also says why the certificate was not renewed
-        alert = replace(
-            alert,
+        problem = replace(
+            problem,
             severity=condition.severity,
             title=condition.sentence,
             detail=condition.render_advice(is_admin=reader.is_admin),
         )
-    return replace(alert, page=build_certificate_page_url(certificate_id))
+    return summarize_problem(replace(problem, fix=Fix(build_certificate_page_url(certificate_id))), reader)
 
 
-def _explain_host_outage(sources: ProblemSources, outage: PredictedOutage) -> Alert:
+def _build_host_problem(sources: ProblemSources, outage: PredictedOutage) -> Problem:
     key = outage.obstacle
     owner = outage.host_owner
-    page = build_host_page_url(owner, outage.host)
+    fix = Fix(build_host_page_url(owner, outage.host))
     if sources.deps.state.certificates.get(outage.certificate) is None:
         title = f"{outage.host} serves a certificate that this server no longer has"
-        return Alert(key=key, severity=Severity.WARN, title=title, page=page)
+        return Problem(key=key, code="", title=title, fix=fix)
     for host in sources.reports.reports_of_host(owner, outage.host):
         refusal = find_refusal(host, sources.deps.state.tokens, sources.deps.clock.now())
         if refusal:
-            return build_runbook_alert(key, refusal.reason.value, outage.host, page=page)
+            return Problem(key=key, code=refusal.reason.value, names=(outage.host,), fix=fix)
     title = f"The agent for {outage.host} is offline, or a service on that host serves an old certificate"
-    return Alert(key=key, severity=Severity.WARN, title=title, page=page)
+    return Problem(key=key, code="", title=title, fix=fix)
 
 
 class _EarliestOutageCollector:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.advice import AdviceStep, build_text_steps
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem
@@ -150,8 +150,8 @@ class RenewalObstacleTracker:
         """Describe the problem behind an obstacle, in general words if the reader may not see the problem."""
         problem = self._find_problem(key, reader)
         if problem is not None and can_see(reader, problem.subject):
-            return replace(describe_from_runbook([problem], reader), key=key)
-        return describe_from_runbook([_TOKEN_PROBLEM if key in self._token_ids else _HIDDEN_PROBLEM], reader)
+            return replace(summarize_problem(problem, reader), key=key)
+        return summarize_problem(_TOKEN_PROBLEM if key in self._token_ids else _HIDDEN_PROBLEM, reader)
 
     def adapt_health(self, health: Health, reader: Reader) -> Health:
         """Return health that names the obstacles which a reader may see, and has no key of any other obstacle."""

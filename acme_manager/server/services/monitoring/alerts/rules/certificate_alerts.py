@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from acme_manager.common.util.concurrency import CooperativeIterator
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
@@ -77,11 +77,9 @@ def _needs_person(condition: CertificateCondition) -> bool:
     return condition.failures >= _TRANSIENT_FAILURE_THRESHOLD and condition.runbook_key not in ISSUER_ALERT_CAUSES
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     group = CertificateCaseGroup(cases=select_facts(problems, CertificateCase))
-    return Alert(
-        key=problems[0].group_key,
-        severity=group.condition.severity,
+    return AlertText(
         title=_format_title(group),
         detail=_describe_problem_group(group, reader),
         page=_build_page_url(group),

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.discovery.discovered import format_source
@@ -107,7 +107,7 @@ def _build_problems(
             )
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text for the certificates of all the reader's owners. The period matters only to notifications."""
     entries = {
         entry.about.certificate: entry for facts in select_facts(problems, _Discoveries) for entry in facts.entries
@@ -122,9 +122,9 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
     listed_sources = sorted(sources.items(), key=lambda item: len(item[1]))[:_MAX_LISTED_SOURCES]
     sentences = [f"Found by {by}: {format_truncated_name_list(names)}." for by, names in listed_sources]
     noun = "certificate" if len(entries) == 1 else "certificates"
-    alert = describe_from_runbook(problems, reader)
+    text = describe_from_runbook(problems, reader)
     return replace(
-        alert.with_advice(" ".join([*sentences, alert.reason]).strip(), alert.steps),
-        title=f"{len(entries):,} {alert.title.format(noun)}",
-        until=alert.until if reader.is_receiver else None,
+        text.with_advice(" ".join([*sentences, text.reason]).strip(), text.steps),
+        title=f"{len(entries):,} {text.title.format(noun)}",
+        until=text.until if reader.is_receiver else None,
     )

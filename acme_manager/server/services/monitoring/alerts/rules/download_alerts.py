@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
@@ -50,10 +50,10 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
     )
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text. A receiver also gets the last lapse as the planned end, because a lapse resolves nothing."""
-    alert = describe_from_runbook(problems, reader)
+    text = describe_from_runbook(problems, reader)
     if not reader.is_receiver:
-        return alert
+        return text
     key_copies = (status.deployment.key_copy for status in select_facts(problems, DownloadStatus))
-    return replace(alert, until=max(key_copy.lapses_at for key_copy in key_copies if key_copy))
+    return replace(text, until=max(key_copy.lapses_at for key_copy in key_copies if key_copy))

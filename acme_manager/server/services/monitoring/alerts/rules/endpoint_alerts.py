@@ -7,10 +7,10 @@ from datetime import datetime
 from functools import partial
 
 from acme_manager.common.util.concurrency import CooperativeIterator
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Problem, select_facts
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
-from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert, build_endpoint_alert_key
+from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key, describe_endpoints
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
@@ -59,6 +59,6 @@ def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> I
         )
 
 
-def _describe(now: datetime, problems: Sequence[Problem], _reader: Reader) -> Alert:
+def _describe(now: datetime, problems: Sequence[Problem], _reader: Reader) -> AlertText:
     statuses = select_facts(problems, EndpointStatus)
-    return build_endpoint_alert(problems[0].code, statuses, now)
+    return describe_endpoints(problems[0].code, statuses, now)

@@ -14,14 +14,13 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import ActiveAlert
-from acme_manager.domain.alerts.advice import AdviceStep, Steps, format_advice
-from acme_manager.domain.alerts.alert import Alert
+from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
@@ -62,7 +61,11 @@ from acme_manager.server.services.monitoring.alerts.compatibility import (
     list_former_host_problem_keys,
 )
 from acme_manager.server.services.monitoring.alerts.grouping import worst_severity
-from acme_manager.server.services.monitoring.alerts.health.crl_expiry import build_crl_expiry_alert
+from acme_manager.server.services.monitoring.alerts.health.crl_expiry import (
+    CRL_RUNBOOK_KEY,
+    build_crl_alert_key,
+    describe_crl_expiry,
+)
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.recovery import find_recovering_certificates
 
@@ -89,6 +92,24 @@ class _HostGroup(msgspec.Struct, frozen=True):
     details: tuple[str, ...]
     hosts: Sequence[HostStatus]
     count: int
+
+
+class _Rating(msgspec.Struct, frozen=True):
+    """The fields of a host's `Problem` that depend on the kind of problem."""
+
+    code: str
+    severity: Severity = Severity.WARN
+    since: datetime | None = None
+    outage_at: datetime | None = None
+    escalated_at: datetime | None = None
+
+
+class _KindHandler(msgspec.Struct, frozen=True, kw_only=True):
+    """The functions for one kind of problem. Never change a key: alert IDs and notifications depend on the keys."""
+
+    rate: Callable[[HostStatus, tuple[str, ...]], _Rating]  # takes the problem's `details`
+    build_alert_key: Callable[[_HostGroup], str]
+    describe: Callable[[str, _HostGroup], AlertText]  # takes the runbook code
 
 
 class _Remainder(msgspec.Struct, ProblemFacts, frozen=True):
@@ -163,32 +184,36 @@ def build_problems_of_host(
     )
     problems = dict[HostGroupKey, Sequence[Problem]]()
     for (kind, details), members in groupby(iter_host_problems(host), attrgetter("kind", "details")):
-        alert = _ALERT_BUILDERS[kind](_HostGroup(details, [host], 1))
+        rating = _HANDLERS[kind].rate(host, details)
+        alert_key = _HANDLERS[kind].build_alert_key(_HostGroup(details, [host], 1))
         group = " ".join(("hosts", kind.name, *details))
         problems[kind, details] = [
             Problem(
                 key=build_host_problem_key(facts),
                 former_keys=list_former_host_problem_keys(facts),
-                code=alert.runbook_key,
+                code=rating.code,
                 subject=subject,
-                severity=alert.severity,
-                since=alert.since,
-                outage_at=outage_at if kind in _KINDS_THAT_STOP_DEPLOYMENTS else alert.by,
-                escalated_at=alert.worse,
+                severity=rating.severity,
+                since=rating.since,
+                outage_at=outage_at if kind in _KINDS_THAT_STOP_DEPLOYMENTS else rating.outage_at,
+                escalated_at=rating.escalated_at,
                 group=group,
                 facts=facts,
                 describe=_describe,
-                notified_as=get_host_notification_key(facts, alert.key),
+                notified_as=get_host_notification_key(facts, alert_key),
             )
             for facts in members
         ]
     return problems
 
 
-def _describe(problems: Sequence[Problem], _reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], _reader: Reader) -> AlertText:
     members = select_facts(problems, HostFacts)
+    handler = _HANDLERS[members[0].kind]
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
-    return _ALERT_BUILDERS[members[0].kind](_HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts)))
+    group = _HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts))
+    text = handler.describe(problems[0].code, group)
+    return replace(text, alert_key=handler.build_alert_key(group), since=problems[0].since)
 
 
 def limit_host_alerts(alerts: Iterable[ActiveAlert]) -> list[ActiveAlert]:
@@ -241,7 +266,7 @@ def _build_group_url(group: _HostGroup, search: str = "") -> str:
 
 
 def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
-    """Return a time for `Alert.worse` if the host's earlier version is revoked, untrusted, leaked or expired.
+    """Return a time for `escalated_at` if the host's earlier version is revoked, untrusted, leaked or expired.
 
     The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
     """
@@ -250,34 +275,28 @@ def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
     return deployment.until if deployment.is_expired_predecessor else None
 
 
-def _build_outdated_alert(group: _HostGroup) -> Alert:
+def _rate_outdated(host: HostStatus, _details: tuple[str, ...]) -> _Rating:
+    deployments = host.problem_deployments
+    return _Rating(
+        host.refusal.reason.value if host.refusal else deployments[0].use.value,
+        worst_severity(deployment.severity for deployment in deployments),
+        escalated_at=max(filter(None, map(_get_escalation_time, deployments)), default=None),
+    )
+
+
+def _build_outdated_key(group: _HostGroup) -> str:
     first = group.hosts[0]
-    is_single_host = group.count == 1
+    return first.alert_key if group.count == 1 else f"hosts with {first.problem_deployments[0].id.key}"
+
+
+def _describe_outdated(code: str, group: _HostGroup) -> AlertText:
+    first = group.hosts[0]
     title, effect = describe_deployment_problems(group.hosts, group.count)
     detail = append_probe_errors(effect, group.hosts)
-    deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
-    steps = get_general_steps(group.hosts)
-    runbook_key = first.problem_deployments[0].use.value
-    if first.refusal:
-        steps = first.next_steps
-        runbook_key = first.refusal.reason.value
-    alert = Alert(
-        key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
-        severity=worst_severity(certificate.severity for certificate in deployments),
-        title=title,
-        worse=max(filter(None, map(_get_escalation_time, deployments)), default=None),
-        page=_build_group_url(group, first.problem_deployments[0].title),
-        runbook_key=runbook_key,
-    )
+    steps = first.next_steps if first.refusal else get_general_steps(group.hosts)
+    text = AlertText(title=title, page=_build_group_url(group, first.problem_deployments[0].title), runbook_key=code)
     fixes = describe_fixes(group.hosts)
-    return _replace_advice(alert, detail, fixes, steps) if fixes else alert.with_advice(detail, steps)
-
-
-def _replace_advice(alert: Alert, effect: str, lines: str, further_steps: Steps = ()) -> Alert:
-    """Return an alert that shows the agents' specific steps instead of the runbook's general advice."""
-    fixes = f"{lines}\n{format_advice(further_steps)}".strip()
-    steps = (*map(AdviceStep, lines.splitlines()), *further_steps)
-    return replace(alert, detail=f"{effect}\n\n{fixes}", fixes=fixes, reason=effect, steps=steps)
+    return text.with_fixes(detail, fixes, steps) if fixes else text.with_advice(detail, steps)
 
 
 def _iter_chain_faults(host: HostStatus) -> Iterator[ServiceFault]:
@@ -286,133 +305,160 @@ def _iter_chain_faults(host: HostStatus) -> Iterator[ServiceFault]:
             yield from deployment.installed.served.list_faults(ServiceFaultCode.MISSING_CHAIN)
 
 
-def _build_missing_chain_alert(group: _HostGroup) -> Alert:
+def _describe_missing_chain(code: str, group: _HostGroup) -> AlertText:
     host = group.hosts[0]
-    deployments = host.deployments_without_chain
+    titles = [deployment.title for deployment in host.deployments_without_chain]
     lines = format_faults(group.hosts, _iter_chain_faults)
-    alert = build_runbook_alert(
-        f"{host.alert_key} missing chain",
-        "missing chain",
-        format_truncated_name_list([deployment.title for deployment in deployments]),
-        _format_names(group),
-        reason=lines,
-        severity=Severity.BAD,
-        by=host.reported,
-        page=_build_group_url(group, deployments[0].title),
-    )
+    page = _build_group_url(group, titles[0])
+    text = build_runbook_text(code, format_truncated_name_list(titles), _format_names(group), reason=lines, page=page)
     if all(fault.has_fix for fault in _iter_chain_faults(host)):
-        return _replace_advice(alert, get_runbook_entry(alert.runbook_key).summary, lines)
-    return alert
+        return text.with_fixes(get_runbook_entry(code).summary, lines)
+    return text
 
 
-def _build_deleted_certificate_alert(group: _HostGroup) -> Alert:
+def _get_deleted_deployment(host: HostStatus, details: tuple[str, ...]) -> HostDeployment:
+    _, certificate_key = details
+    return next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
+
+
+def _rate_deleted_certificate(host: HostStatus, details: tuple[str, ...]) -> _Rating:
+    deployment = _get_deleted_deployment(host, details)
+    return _Rating(deployment.runbook_key, deployment.severity, outage_at=deployment.until)
+
+
+def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
     host = group.hosts[0]
-    _, certificate_key = group.details
-    certificate = next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
-    return build_runbook_alert(
-        f"{host.alert_key} {certificate_key}",
-        certificate.runbook_key,
-        host.name,
-        certificate.title,
-        severity=certificate.severity,
-        reason=f"Affected hosts: {_format_names(group)}" if group.count > 1 else "",
-        by=certificate.until,
-        page=_build_group_url(group, certificate.title),
-        deleted="" if certificate.revoked else certificate_key,
-    )
+    deployment = _get_deleted_deployment(host, group.details)
+    reason = f"Affected hosts: {_format_names(group)}" if group.count > 1 else ""
+    page = _build_group_url(group, deployment.title)
+    text = build_runbook_text(code, host.name, deployment.title, reason=reason, page=page)
+    return text if deployment.revoked else replace(text, deleted=deployment.id.key)
 
 
-def _build_offline_alert(group: _HostGroup) -> Alert:
-    return build_runbook_alert(
-        "silent hosts",
-        "silent",
-        _format_names(group),
-        since=group.hosts[0].reported,
-        page=_build_group_url(group, OFFLINE_SEARCH_TERM),
-    )
+def _describe_offline(code: str, group: _HostGroup) -> AlertText:
+    return build_runbook_text(code, _format_names(group), page=_build_group_url(group, OFFLINE_SEARCH_TERM))
 
 
-def _build_disconnected_alert(group: _HostGroup) -> Alert:
-    return build_runbook_alert(
-        "disconnected hosts",
-        "disconnected",
-        _format_names(group),
-        since=group.hosts[0].disconnected_at,
-        page=_build_group_url(group, DISCONNECTED_SEARCH_TERM),
-    )
+def _describe_disconnected(code: str, group: _HostGroup) -> AlertText:
+    return build_runbook_text(code, _format_names(group), page=_build_group_url(group, DISCONNECTED_SEARCH_TERM))
 
 
-def _build_unreported_alert(group: _HostGroup) -> Alert:
-    return build_runbook_alert(
-        "hosts with unreported certificates",
-        "unreported certificates",
-        _format_names(group),
-        reason=describe_unreported_certificates(group.hosts),
-        since=group.hosts[0].oldest_report_at,
-        page=_build_group_url(group, UNREPORTED_SEARCH_TERM),
-    )
+def _describe_unreported(code: str, group: _HostGroup) -> AlertText:
+    page = _build_group_url(group, UNREPORTED_SEARCH_TERM)
+    reason = describe_unreported_certificates(group.hosts)
+    return build_runbook_text(code, _format_names(group), reason=reason, page=page)
 
 
-def _build_refused_alert(group: _HostGroup) -> Alert:
-    (reason,) = group.details
+def _describe_refused(code: str, group: _HostGroup) -> AlertText:
     page = _build_group_url(group, REFUSED_SEARCH_TERM)
-    alert = build_runbook_alert(f"refused hosts {reason}", reason, _format_names(group), page=page)
-    return _adapt_install_command(alert, group)
+    return _adapt_install_command(build_runbook_text(code, _format_names(group), page=page), group)
 
 
-def _adapt_install_command(alert: Alert, group: _HostGroup) -> Alert:
+def _adapt_install_command(text: AlertText, group: _HostGroup) -> AlertText:
     if all(host.has_only_trust_targets for host in group.hosts):
-        return alert.with_advice(alert.reason, group.hosts[0].get_runbook_steps(alert.runbook_key))
-    return alert
+        return text.with_advice(text.reason, group.hosts[0].get_runbook_steps(text.runbook_key))
+    return text
 
 
-def _build_duplicated_alert(group: _HostGroup) -> Alert:
+def _describe_duplicated(code: str, group: _HostGroup) -> AlertText:
     host = group.hosts[0]
-    return build_runbook_alert(
-        f"{host.alert_key} twice", "twice", host.name, page=build_host_page_url(host.owner, host.name)
-    )
+    return build_runbook_text(code, host.name, page=build_host_page_url(host.owner, host.name))
 
 
-def _build_cloned_alert(group: _HostGroup) -> Alert:
+def _describe_cloned(code: str, group: _HostGroup) -> AlertText:
     (token_id,) = group.details
     page = _build_group_url(group, token_id)
-    alert = build_runbook_alert(f"{group.hosts[0].alert_key} cloned", "cloned host", _format_names(group), page=page)
-    return _adapt_install_command(alert, group)
+    return _adapt_install_command(build_runbook_text(code, _format_names(group), page=page), group)
 
 
-def _build_manual_steps_alert(group: _HostGroup) -> Alert:
-    first = group.hosts[0]
-    steps = [step for host in group.hosts for step in host.manual_steps]
+def _describe_manual_steps(code: str, group: _HostGroup) -> AlertText:
     lines = format_faults(group.hosts, attrgetter("manual_steps"))
-    page = _build_group_url(group)
-    runbook_key = "broken web server" if first.has_broken_web_server else "undone"
-    alert = build_runbook_alert(f"{first.alert_key} undone", runbook_key, _format_names(group), reason=lines, page=page)
-    if any(step.has_fix for step in steps):
-        return _replace_advice(alert, get_runbook_entry(alert.runbook_key).summary, lines)
-    return alert
+    text = build_runbook_text(code, _format_names(group), reason=lines, page=_build_group_url(group))
+    if any(step.has_fix for host in group.hosts for step in host.manual_steps):
+        return text.with_fixes(get_runbook_entry(code).summary, lines)
+    return text
 
 
-def _build_crl_alert(group: _HostGroup) -> Alert:
-    return build_crl_expiry_alert(group.details[0], group.hosts, group.count)
+def _rate_crl(host: HostStatus, details: tuple[str, ...]) -> _Rating:
+    (issuer,) = details
+    crl = next(crl for crl in host.expiring_crls if crl.issuer == issuer)
+    if crl.expired:
+        return _Rating(CRL_RUNBOOK_KEY, Severity.BAD, outage_at=crl.expires_at, escalated_at=crl.expires_at)
+    return _Rating(CRL_RUNBOOK_KEY, outage_at=crl.expires_at)
 
 
-def _build_unverifiable_alert(group: _HostGroup) -> Alert:
+def _describe_crl(code: str, group: _HostGroup) -> AlertText:
+    (issuer,) = group.details
+    crl = next(crl for crl in group.hosts[0].expiring_crls if crl.issuer == issuer)
+    reason = describe_crl_expiry(crl.expires_at, expired=crl.expired, host_count=group.count)
+    page = _build_group_url(group) if group.count == 1 else "hosts"
+    return build_runbook_text(code, issuer, _format_names(group), reason=reason, page=page)
+
+
+def _describe_unverifiable(code: str, group: _HostGroup) -> AlertText:
     page = _build_group_url(group, _UNVERIFIED_SEARCH_TERM)
-    reasons = describe_unverified_reasons(group.hosts)
-    return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), reason=reasons, page=page)
+    return build_runbook_text(code, _format_names(group), reason=describe_unverified_reasons(group.hosts), page=page)
 
 
-_ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[_HostGroup], Alert]] = {
-    HostProblemKind.OUTDATED: _build_outdated_alert,
-    HostProblemKind.MISSING_CHAIN: _build_missing_chain_alert,
-    HostProblemKind.DELETED: _build_deleted_certificate_alert,
-    HostProblemKind.REFUSED: _build_refused_alert,
-    HostProblemKind.OFFLINE: _build_offline_alert,
-    HostProblemKind.DISCONNECTED: _build_disconnected_alert,
-    HostProblemKind.UNREPORTED: _build_unreported_alert,
-    HostProblemKind.DUPLICATED: _build_duplicated_alert,
-    HostProblemKind.CLONED: _build_cloned_alert,
-    HostProblemKind.MANUAL_STEPS: _build_manual_steps_alert,
-    HostProblemKind.CRL: _build_crl_alert,
-    HostProblemKind.UNVERIFIABLE: _build_unverifiable_alert,
+_HANDLERS: Mapping[HostProblemKind, _KindHandler] = {
+    HostProblemKind.OUTDATED: _KindHandler(
+        rate=_rate_outdated,
+        build_alert_key=_build_outdated_key,
+        describe=_describe_outdated,
+    ),
+    HostProblemKind.MISSING_CHAIN: _KindHandler(
+        rate=lambda host, _details: _Rating("missing chain", Severity.BAD, outage_at=host.reported),
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} missing chain",
+        describe=_describe_missing_chain,
+    ),
+    HostProblemKind.DELETED: _KindHandler(
+        rate=_rate_deleted_certificate,
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} {group.details[1]}",
+        describe=_describe_deleted_certificate,
+    ),
+    HostProblemKind.REFUSED: _KindHandler(
+        rate=lambda _host, details: _Rating(details[0]),
+        build_alert_key=lambda group: f"refused hosts {group.details[0]}",
+        describe=_describe_refused,
+    ),
+    HostProblemKind.OFFLINE: _KindHandler(
+        rate=lambda host, _details: _Rating("silent", since=host.reported),
+        build_alert_key=lambda _group: "silent hosts",
+        describe=_describe_offline,
+    ),
+    HostProblemKind.DISCONNECTED: _KindHandler(
+        rate=lambda host, _details: _Rating("disconnected", since=host.disconnected_at),
+        build_alert_key=lambda _group: "disconnected hosts",
+        describe=_describe_disconnected,
+    ),
+    HostProblemKind.UNREPORTED: _KindHandler(
+        rate=lambda host, _details: _Rating("unreported certificates", since=host.oldest_report_at),
+        build_alert_key=lambda _group: "hosts with unreported certificates",
+        describe=_describe_unreported,
+    ),
+    HostProblemKind.DUPLICATED: _KindHandler(
+        rate=lambda _host, _details: _Rating("twice"),
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} twice",
+        describe=_describe_duplicated,
+    ),
+    HostProblemKind.CLONED: _KindHandler(
+        rate=lambda _host, _details: _Rating("cloned host"),
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} cloned",
+        describe=_describe_cloned,
+    ),
+    HostProblemKind.MANUAL_STEPS: _KindHandler(
+        rate=lambda host, _details: _Rating("broken web server" if host.has_broken_web_server else "undone"),
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} undone",
+        describe=_describe_manual_steps,
+    ),
+    HostProblemKind.CRL: _KindHandler(
+        rate=_rate_crl,
+        build_alert_key=lambda group: build_crl_alert_key(group.hosts[0].alert_key, group.details[0]),
+        describe=_describe_crl,
+    ),
+    HostProblemKind.UNVERIFIABLE: _KindHandler(
+        rate=lambda _host, _details: _Rating("unseen"),
+        build_alert_key=lambda _group: "hosts that nobody sees",
+        describe=_describe_unverifiable,
+    ),
 }

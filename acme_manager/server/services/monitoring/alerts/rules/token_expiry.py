@@ -21,11 +21,11 @@ from acme_manager.domain.access.token import (
     parse_token_expiry,
 )
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import ReasonCode
@@ -188,7 +188,7 @@ def _build_health_problem(state: NodeState, token: Token, reason: HealthReason) 
     )
 
 
-def _describe(problems: Sequence[Problem], reader: Reader) -> Alert:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text, without a link for a reader who can't open the Tokens page."""
-    alert = describe_from_runbook(problems, reader)
-    return alert if reader.only_token_id is None else replace(alert, page="")
+    text = describe_from_runbook(problems, reader)
+    return text if reader.only_token_id is None else replace(text, page="")

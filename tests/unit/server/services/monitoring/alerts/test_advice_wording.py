@@ -8,10 +8,12 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.explanation import explain_alert
+from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, load_runbook_entries
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.health.condition import IssuanceAttempt
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from tests.support.admin_cli import run_cli
@@ -47,7 +49,11 @@ def observe_entries() -> list[object]:
     observations = []
     for key in load_runbook_entries():
         for files in (NO_FILES, DefiningFiles(issuer="config.yml", dns_credentials=".env")):
-            alert = explain_alert(build_runbook_alert("key", key, "name", reason="It failed", defining_files=files))
+            alert = explain_alert(
+                summarize_problem(
+                    Problem(key="key", code=key, names=("name",), reason="It failed", defining_files=files), Reader()
+                )
+            )
             attempt = IssuanceAttempt(outcome="failed", began=NOW, error="refused", cause=key)
             condition = evaluate_failed_request(attempt, NOW, files)
             steps = [(step.action, step.command) for step in alert.steps + condition.steps]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import re
 import textwrap
 from collections import defaultdict
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ from acme_manager.server.services.monitoring.alerts.system import build_dependen
 ROOT = Path(__file__).parents[6]
 VARIABLE = "…"
 KEY_FIELDS = {"key", "group", "notified_as"}
-CALLS_WITH_OTHER_KEYS = {"max", "min", "sort", "sorted", "Alert", "DaneSummary"}
+CALLS_WITH_OTHER_KEYS = {"max", "min", "sort", "sorted", "DaneSummary"}
 RELEASED_KEYS = {
     "ACME clients",
     "account at …",
@@ -97,11 +98,13 @@ COMPUTED_KEYS = {
     "certificate_alerts: build_certificate_notification_key(case)",
     "certificate_alerts: key",
     "host_alerts: build_host_problem_key(facts)",
-    "host_alerts: get_host_notification_key(facts, alert.key)",
+    "host_alerts: get_host_notification_key(facts, alert_key)",
     # Copies of other keys.
+    "crl_expiry: build_crl_alert_key(outage.obstacle, outage.crl_issuer)",
+    "forecasts: key or outage.certificate",
+    "forecasts: outage.obstacle",
     "node_alerts: alert.key",
     "notified_alerts: key",
-    "system: problems[0].key",
 }
 
 
@@ -194,3 +197,9 @@ def test_problem_without_its_own_text_has_a_runbook_entry():
                 codes.add(render(arguments["code"], constants))
     assert "backup" in codes
     assert [code for code in codes - {VARIABLE} if not find_runbook_entry(code)] == []
+
+
+def test_only_one_module_constructs_alerts():
+    paths = (ROOT / "acme_manager").rglob("*.py")
+    constructing = [path.name for path in paths if re.search(r"(?<!class )\bAlert\(", path.read_text())]
+    assert constructing == ["active_alert.py"], "return a Problem from a rule, or call summarize_problem"

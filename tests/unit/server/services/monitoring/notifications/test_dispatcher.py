@@ -14,7 +14,9 @@ import pytest
 from acme_manager.common.config.model import SecretSource
 from acme_manager.common.errors import NoQuorum, StorageUnavailable
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.alerts.runbook_alerts import build_runbook_alert
+from acme_manager.domain.alerts.active_alert import summarize_problem
+from acme_manager.domain.alerts.problem import Problem
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification
@@ -173,7 +175,10 @@ async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
     async with scene() as now:
         ring, node = now.harness.cluster, make_dispatcher(now.harness)
         ring.others = ["b"]
-        ring.put("member/b/troubles", msgspec.json.encode([build_runbook_alert("restart", "restart")]))
+        ring.put(
+            "member/b/troubles",
+            msgspec.json.encode([summarize_problem(Problem(key="restart", code="restart"), Reader())]),
+        )
         assert await now.after(node) == []
         (title,) = await now.after(node, minutes=15)
         ring.state = "Unhealthy"

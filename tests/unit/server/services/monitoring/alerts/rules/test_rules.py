@@ -272,16 +272,6 @@ def test_problem_with_its_own_steps_keeps_its_reason():
     assert describe_from_runbook([problem], Reader()).detail == "The disk is full. Free some space."
 
 
-async def test_text_that_tries_to_control_notifications_is_refused(monkeypatch):
-    def describe(problems, reader):
-        return replace(describe_from_runbook(problems, reader), cause="shared")
-
-    found = add_rule(monkeypatch)
-    async with open_site(monkeypatch) as site:
-        found.append(replace(PROBLEM, describe=describe))
-        assert "internal error (ValueError)" in str(await site.call("GET", "alerts"))
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_before_upgrade", [False, True])
 async def test_new_problem_of_a_group_ends_its_silence_unless_silenced_one_by_one(is_before_upgrade, monkeypatch):
