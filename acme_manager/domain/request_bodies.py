@@ -292,6 +292,7 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `failed_credentials` names the DNS credentials that an administrator must correct.
     `rejected_domains` are the names for which the DNS provider has rejected these credentials.
     `has_external_redirect` means that an HTTP-01 request is redirected to a host or port that only the CA follows.
+    `host` is an enrolled host, as `<owner>/<name>`, and `command` is the command from `remedy` to run on that host.
     """
 
     check: str
@@ -303,6 +304,8 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     failed_credentials: str = ""
     rejected_domains: tuple[str, ...] = ()
     has_external_redirect: bool = False
+    host: str = ""
+    command: str = ""
 
 
 def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> list[PreflightResult]:

@@ -59,6 +59,11 @@ class ReportedSite:
         return self.status in _PENDING_STATUSES
 
     @property
+    def is_skipped(self) -> bool:
+        """Whether `sync` changes this site only if a person names the site."""
+        return self.status in {SiteStatus.LEFT_OUT, SiteStatus.OWN_CERTIFICATE}
+
+    @property
     def name_lists(self) -> dict[str, tuple[str, ...]]:
         """The lists of names, by field."""
         return {

@@ -23,6 +23,7 @@ from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.version_check import VersionChecker
@@ -70,6 +71,7 @@ class CoreServices:
     offboarded_users: OffboardedUsers
     restore_reviews: RestoreReviews
     token_users: TokenUsers
+    host_names: HostNameLookup
     tokens: Tokens
 
 
@@ -142,6 +144,9 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         offboarded_users=offboarded_users,
         restore_reviews=restore_reviews,
         token_users=token_users,
+        host_names=HostNameLookup(
+            state=deps.state, reports=host_reports, token_users=token_users, fetches=activity.fetches
+        ),
         tokens=tokens,
     )
 

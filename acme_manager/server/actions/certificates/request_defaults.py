@@ -125,6 +125,13 @@ async def find_order_faults(caller: Token, params: CertificateParams) -> DnsFaul
     return await current_services().preflight.find_dns_faults(caller, params)
 
 
+async def find_host_advice(caller: Token, params: CertificateParams) -> list[PreflightResult]:
+    """Return a result for each enrolled host on which `sync` is the way to a new request's certificate."""
+    if not await _is_valid(caller, params):
+        return []
+    return await current_services().preflight.check_enrolled_hosts(caller, params)
+
+
 async def _is_valid(caller: Token, params: CertificateParams, current: Certificate | None = None) -> bool:
     actions = current_services().certificates.actions
     try:

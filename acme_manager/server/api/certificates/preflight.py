@@ -22,6 +22,7 @@ from acme_manager.server.actions.certificates.lifetime_offer import build_lifeti
 from acme_manager.server.actions.certificates.request_defaults import (
     complete_request,
     complete_update,
+    find_host_advice,
     find_order_faults,
 )
 from acme_manager.server.actions.certificates.update_checks import check_update, find_update_faults
@@ -71,7 +72,8 @@ async def check_certificate() -> Response:
     - the request: the names (including likely typos), the CSR, and the token's permissions;
     - the CA: availability, profiles, and remaining rate limits;
     - the challenge: the DNS zone of each record and its provider, unresponsive name servers, CAA records, and DNSSEC
-      errors.
+      errors;
+    - the enrolled hosts: whether `acme-manager-client sync` on one of them is the way to the certificate.
 
     For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
     zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
@@ -157,6 +159,7 @@ async def prepare_certificate_request() -> Response:
     reject_move_outside_update(params)
     params, notes = await complete_request(viewer, caller, params)
     faults = await find_order_faults(caller, params)
+    host_advice = await find_host_advice(caller, params)
     return json_response(
         PreparedRequestResponse(
             issuer=params.issuer,
@@ -164,7 +167,7 @@ async def prepare_certificate_request() -> Response:
             notes=[note.detail for note in notes],
             lifetime=await build_lifetime_offer(viewer, caller, params),
             warnings=await list_duplicate_warnings(viewer, caller, params),
-            blockers=_convert_results(faults.blockers),
-            risks=_convert_results(faults.risks),
+            blockers=_convert_results([*faults.blockers, *(advice for advice in host_advice if advice.ok is False)]),
+            risks=_convert_results([*faults.risks, *(advice for advice in host_advice if advice.ok is None)]),
         )
     )

@@ -129,6 +129,8 @@ class PreparedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     `notes` explain the choices. `blockers` are the DNS faults that would make the CA refuse the order. `warnings`
     name the certificates that already cover the requested names. `risks` are DNS faults that don't stop the order.
+    An enrolled host that answers for a name is a blocker if the host lacks the challenge route, and otherwise a risk if
+    `acme-manager-client sync` would get the site's certificate.
     """
 
     issuer: str

@@ -43,6 +43,7 @@ from acme_manager.server.services.access.issuance_policy import CertificateAutho
 from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.hosts.name_lookup import AnsweringHost, HostNameLookup
 from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.preflight.dns import (
     check_caa_records,
@@ -50,6 +51,7 @@ from acme_manager.server.services.preflight.dns import (
     check_dnssec,
     check_persistent_validation,
 )
+from acme_manager.server.services.preflight.enrolled_hosts import ProbeRecorder, add_host_advice
 from acme_manager.server.services.preflight.request import (
     CHECK_TIMEOUT_SECONDS,
     IssuerMetadataCache,
@@ -182,6 +184,7 @@ class PreflightChecker:
     revoked: RevokedSerials
     authorization: CertificateAuthorizer
     probe_http01: ReachabilityCheck
+    host_names: HostNameLookup
 
     async def check_request(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
         """Return the results of all checks of a request, in a fixed order. Errors are returned as results too."""
@@ -193,12 +196,13 @@ class PreflightChecker:
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller, params)
         issuer = IssuerMetadataCache(self.deps.issuers, params.move_to or params.issuer)
+        probes = ProbeRecorder(self.probe_http01)
         results_by_check = await map_concurrently(
-            partial(_run_check_with_timeout, self.deps.ring.name), self._list_async_checks(request, issuer)
+            partial(_run_check_with_timeout, self.deps.ring.name), self._list_async_checks(request, issuer, probes)
         )
         await self.deps.state.access_index.prepare_lookup(caller.read_access)
         zones = self._get_caller_domains(request.caller)
-        return [
+        results = [
             *check_names_valid(request),
             *await run_in_thread_if(len(zones) > _MAX_INLINE_ZONES, check_domain_typos, request, zones),
             *check_name_and_labels(request, is_new=self.deps.state.certificates.get(request.certificate.key) is None),
@@ -206,6 +210,31 @@ class PreflightChecker:
             *check_caller_authorized(request, self.authorization),
             *(result for results in results_by_check for result in results),
         ]
+        hosts = await self._find_answering_hosts(request, probes)
+        return add_host_advice(results, hosts, probes.missing_routes, is_new=stored is None)
+
+    async def check_enrolled_hosts(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
+        """Return only the results about enrolled hosts. Port 80 is probed only if such a host answers for a name."""
+        if not self.host_names.has_hosts:
+            return []
+        request = PreflightRequest.from_params(caller, params)
+        resolver = ProbeRecorder(None)
+        await self._run_order_checks(request, {"challenge"}, probe=resolver)
+        hosts = await self._find_answering_hosts(request, resolver)
+        if not hosts:
+            return []
+        probes = ProbeRecorder(self.probe_http01)
+        await self._run_order_checks(request, {"challenge"}, probe=probes)
+        return add_host_advice([], hosts, probes.missing_routes, is_new=True)
+
+    async def _find_answering_hosts(
+        self, request: PreflightRequest, probes: ProbeRecorder
+    ) -> dict[str, list[AnsweringHost]]:
+        if any(name.wildcard for name in request.names) or self._is_unauthorized(request):
+            return {}  # a request with a wildcard is for more than one site
+        names = request.names[:_MAX_CHECKED_NAMES]
+        addresses = {str(name): probes.addresses.get(name.value, ()) for name in names}
+        return await self.host_names.find_answering_hosts(addresses, request.caller.read_access)
 
     async def check_renewal(
         self, caller: Token | None, requested: Certificate, current: Certificate
@@ -221,7 +250,7 @@ class PreflightChecker:
         request = PreflightRequest.from_params(caller or build_administrator_token(current.owner), params)
         issuer = IssuerMetadataCache(self.deps.issuers, params.issuer)
         checks = [
-            *self._list_order_checks(request, issuer, may_probe=True),
+            *self._list_order_checks(request, issuer, probe=self.probe_http01),
             ("budget", partial(self._check_rate_limits, request, current, requested if caller else None)),
         ]
         results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
@@ -239,7 +268,7 @@ class PreflightChecker:
         checks = {"challenge", DNS_PERSIST_01_TYPE, "dnssec"}
         if not config.fallback:  # the CAA records may allow a fallback CA
             checks.add("caa")
-        results = await self._run_order_checks(request, checks, may_probe=False)
+        results = await self._run_order_checks(request, checks, probe=None)
         return DnsFaults(
             blockers=[result for result in results if result.ok is False],
             risks=[result for result in results if result.check == DNS_01_TYPE and result.ok is None and result.remedy],
@@ -251,7 +280,7 @@ class PreflightChecker:
         _, responder = self.deps.issuers.resolve_challenges(request.certificate)
         if not (responder and await self.dns.look_up_delegations(request.names, caller.username)):
             return False
-        results = await self._run_order_checks(request, {"challenge"}, may_probe=True)
+        results = await self._run_order_checks(request, {"challenge"}, probe=self.probe_http01)
         # A check that passed or could not run has no remedy. The CA follows a redirect, unlike the probe.
         if not any(result.remedy and not result.has_external_redirect for result in results):
             return False
@@ -259,22 +288,19 @@ class PreflightChecker:
         return not faults.blockers
 
     async def _run_order_checks(
-        self, request: PreflightRequest, names: set[str], *, may_probe: bool
+        self, request: PreflightRequest, names: set[str], *, probe: ReachabilityCheck | None
     ) -> list[PreflightResult]:
         issuer = IssuerMetadataCache(self.deps.issuers, request.params.issuer)
         checks = [
-            (name, check)
-            for name, check in self._list_order_checks(request, issuer, may_probe=may_probe)
-            if name in names
+            (name, check) for name, check in self._list_order_checks(request, issuer, probe=probe) if name in names
         ]
         results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
         return [result for results in results_by_check for result in results]
 
     def _list_order_checks(
-        self, request: PreflightRequest, issuer: IssuerMetadataCache, *, may_probe: bool
+        self, request: PreflightRequest, issuer: IssuerMetadataCache, *, probe: ReachabilityCheck | None
     ) -> list[NamedCheck]:
-        """Return the checks of the CA and its validation. `may_probe` must be false for unauthorized names."""
-        probe = self.probe_http01 if may_probe else None
+        """Return the checks of the CA and its validation. `probe` must be None for unauthorized names."""
         is_admin = request.caller.token_hash == INTERNAL_TOKEN_HASH
         return [
             ("issuer", partial(check_issuer_available, issuer, is_admin=is_admin)),
@@ -303,12 +329,14 @@ class PreflightChecker:
             ("caa", partial(check_caa_records, request, issuer, self.deps.issuers, self.dns)),
         ]
 
-    def _list_async_checks(self, request: PreflightRequest, issuer: IssuerMetadataCache) -> list[NamedCheck]:
+    def _list_async_checks(
+        self, request: PreflightRequest, issuer: IssuerMetadataCache, probe: ReachabilityCheck
+    ) -> list[NamedCheck]:
         existing = self.deps.state.certificates.get(request.certificate.id.key)
         hidden = existing is not None and not request.caller.read_access.covers(existing)
         order = request.at_ordering_issuer()
         return [
-            *self._list_order_checks(order, issuer, may_probe=not self._is_unauthorized(request)),
+            *self._list_order_checks(order, issuer, probe=None if self._is_unauthorized(request) else probe),
             ("budget", partial(self._check_rate_limits, order, None if hidden else existing, request.certificate)),
             ("certificate", partial(self._check_existing_certificate, request, existing)),
             ("operation", partial(self._check_no_operation_in_progress, request)),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.preflight.check import PreflightChecker, SkippedChallengeMonitor
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -13,7 +14,11 @@ _SKIPPED_CHALLENGE_INTERVAL_SECONDS = 6 * 3600.0  # a run looks up the names of 
 
 
 def build_preflight_checker(
-    deps: NodeDeps, attempts: IssuanceAttemptLog, limits: LimitServices, authorization: CertificateAuthorizer
+    deps: NodeDeps,
+    attempts: IssuanceAttemptLog,
+    limits: LimitServices,
+    authorization: CertificateAuthorizer,
+    host_names: HostNameLookup,
 ) -> PreflightChecker:
     """Build the preflight checker, and register the periodic check of challenges that CAs have skipped."""
     dns = deps.solvers
@@ -28,5 +33,6 @@ def build_preflight_checker(
         limits=limits,
         revoked=revoked,
         authorization=authorization,
+        host_names=host_names,
         probe_http01=deps.context.probe_http01,
     )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
-from acme_manager.domain.access.filter import CertificateAccessFilter, Owner, OwnerData
+from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument, format_advice
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
@@ -39,6 +39,7 @@ from acme_manager.domain.text.sentences import punctuate
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
+from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
 from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
 from acme_manager.server.services.renewal.plans import RenewalPlanner
@@ -420,16 +421,8 @@ class HostEvaluator:
     def select_visible(
         self, host: HostReport, access: CertificateAccessFilter
     ) -> tuple[InstalledCertificate, ...] | None:
-        """Return a host's visible certificates; None if the host is not visible.
-
-        A viewer who sees only some of an owner's certificates sees the hosts that have these certificates.
-        """
-        if not access.covers(Owner(host.owner)):
-            return None
-        reported = host.report.certificates
-        if access.covers(OwnerData(host.owner)):
-            return reported
-        return tuple(installed for installed in reported if self.is_covered(host.owner, installed, access)) or None
+        """Return a host's visible certificates; None if the host is not visible."""
+        return select_visible_certificates(self.state, host, access)
 
     def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
         """Return a host's status; None if the host is not visible."""
@@ -492,11 +485,7 @@ class HostEvaluator:
 
     def is_covered(self, owner: str, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
         """Return True if a filter covers an installed certificate, as stored or else as the host reports it."""
-        certificate = self.state.certificates.get(installed.build_certificate_key(owner))
-        return access.covers(
-            certificate
-            or Certificate(owner=owner, issuer=installed.issuer, domain=installed.domain, name=installed.name)
-        )
+        return is_certificate_visible(self.state, owner, installed, access)
 
     def can_dismiss_host(self, host: HostReport) -> bool:
         """Return True if a host is offline or disconnected, or its agent is refused."""
