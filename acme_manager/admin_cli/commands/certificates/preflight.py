@@ -97,6 +97,8 @@ def report_blockers(blockers: list[JsonObject], *, stop: bool) -> None:
         )
     for blocker in blockers:
         print_note(f"Warning: {blocker['detail']}", "yellow")
+        if blocker.get("command"):
+            print_note(f"Fix: {blocker['remedy']}")
 
 
 def choose_issuer(client: ApiClient, owner: str | None, option: str) -> str:
