@@ -48,17 +48,17 @@ class PerSourceTokenBuckets:
     refill: float
     _full_at: dict[str, float] = attrs.field(factory=dict, init=False)
 
-    def compute_wait_seconds(self, source: str, now: float) -> float:
-        """Return the seconds until that source may try again; 0: now."""
-        next_allowed_at = self._full_at.get(source, now) - (self.burst - 1) * self.refill
+    def compute_wait_seconds(self, source: str, now: float, count: int = 1) -> float:
+        """Return the seconds until that source may make `count` attempts; 0: now."""
+        next_allowed_at = self._full_at.get(source, now) - (self.burst - count) * self.refill
         return max(0.0, next_allowed_at - now)
 
-    def record_attempt(self, source: str, now: float) -> None:
-        """Count an attempt."""
+    def record_attempt(self, source: str, now: float, count: int = 1) -> None:
+        """Count attempts."""
         if len(self._full_at) >= _MAX_BUCKETS:
             # Keep the emptiest buckets. Otherwise an attacker with many addresses could reset each of their buckets.
             self._full_at = dict(sorted(self._full_at.items(), key=itemgetter(1), reverse=True)[: _MAX_BUCKETS // 2])
-        self._full_at[source] = max(self._full_at.get(source, now), now) + self.refill
+        self._full_at[source] = max(self._full_at.get(source, now), now) + count * self.refill
 
 
 class FailedAuthenticationThrottle:

@@ -42,7 +42,7 @@ from acme_manager.server.api.cluster import ring, system, workers
 from acme_manager.server.api.cluster import status as cluster_status
 from acme_manager.server.api.endpoints import agent_checks
 from acme_manager.server.api.endpoints import management as endpoint_management
-from acme_manager.server.api.hosts import agents, management, migrating_agents, migrations, targets
+from acme_manager.server.api.hosts import agents, management, migrating_agents, migrations, name_verification, targets
 from acme_manager.server.api.private_ca import administration, crls
 
 API_BLUEPRINTS = (
@@ -78,6 +78,7 @@ API_BLUEPRINTS = (
     ring.resync_routes,
     agents.invitation_routes,
     migrating_agents.routes,
+    name_verification.routes,
     issuers.routes,
     issuer_settings.routes,
     crls.routes,

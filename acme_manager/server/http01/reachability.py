@@ -1,10 +1,13 @@
-"""Checks whether port 80 of a domain reaches this server, as a CA's http-01 validation requires."""
+"""Checks whether port 80 of a domain reaches this server, as a CA's http-01 validation requires, or one host."""
 
 from __future__ import annotations
 
 import enum
+import errno
+import socket
 from collections.abc import Awaitable, Callable, Sequence
-from ipaddress import ip_address
+from http import HTTPStatus
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 import attrs
 import httpx
@@ -16,6 +19,7 @@ from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.hosts.sync import NameChallenge
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
 _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
@@ -24,6 +28,7 @@ _MAX_REDIRECTS = 5
 _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_PATH_CHARACTERS = 100
 _GATEWAY_ERRORS = frozenset({502, 503, 504})
+_NO_IPV6_ERRORS = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH})
 
 
 class Http01Fault(enum.StrEnum):
@@ -44,6 +49,7 @@ class ReachabilityResult:
     fault: Http01Fault | None = None
     final_url: str = ""  # of a probe that has not reached this server
     has_external_redirect: bool = False
+    server_lacks_ipv6: bool = False  # so the address was not probed
 
     @property
     def remedy(self) -> str:
@@ -57,6 +63,25 @@ class ReachabilityResult:
 
 
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
+NameChallengeProbe = Callable[[str, str, NameChallenge], Awaitable[ReachabilityResult]]
+
+
+@attrs.frozen(kw_only=True)
+class _Expectation:
+    """The token that a probe requests, the test for the response's status and body, and the words for both results."""
+
+    token: str
+    is_met: Callable[[int, bytes], bool]
+    success: str
+    failure: str
+
+
+_OWN_RESPONDER = _Expectation(
+    token=PROBE_TOKEN,
+    is_met=lambda _status, body: str(ChallengeNotFound(PROBE_TOKEN)).encode() in body,
+    success="reaches this server",
+    failure="reaches a different server",
+)
 
 
 async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> ReachabilityResult:
@@ -64,16 +89,48 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
 
     The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
     """
-    results = await map_concurrently(lambda address: _probe_http01_address(domain, address), addresses[:_MAX_ADDRESSES])
+    results = await map_concurrently(
+        lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), addresses[:_MAX_ADDRESSES]
+    )
     return next(result for verdict in (False, True, None) for result in results if result.ok is verdict)
 
 
-async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult:
+async def probe_name_challenge(domain: str, address: str, challenge: NameChallenge) -> ReachabilityResult:
+    """Request a host's challenge at one address of a domain. The probe succeeds only for exactly the right value."""
+    if parse_unmapped_address(address).version == 6 and _lacks_ipv6_route(address):
+        detail = f"{address} was not checked, because the server has no IPv6 connectivity"
+        return ReachabilityResult(None, detail, Http01Fault.UNREACHABLE, server_lacks_ipv6=True)
+    expectation = _Expectation(
+        token=challenge.token,
+        is_met=lambda status, body: status == HTTPStatus.OK and body == challenge.value.encode(),
+        success="reaches this host",
+        failure="reaches another host or a site without the challenge route",
+    )
+    return await _probe_http01_address(domain, address, expectation)
+
+
+def parse_unmapped_address(address: str) -> IPv4Address | IPv6Address:
+    """Parse an address. An IPv4-mapped IPv6 address becomes the IPv4 address, to which a connection would go."""
     parsed_address = ip_address(address)
+    return getattr(parsed_address, "ipv4_mapped", None) or parsed_address
+
+
+def _lacks_ipv6_route(address: str) -> bool:
+    """Ask this machine's routing table. Connecting a UDP socket sends nothing, so no peer can influence the result."""
+    try:
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp_socket:
+            udp_socket.connect((address, 80))
+    except OSError as error:
+        return error.errno in _NO_IPV6_ERRORS
+    return False
+
+
+async def _probe_http01_address(domain: str, address: str, expectation: _Expectation) -> ReachabilityResult:
+    parsed_address = parse_unmapped_address(address)
     if parsed_address.is_link_local or parsed_address.is_multicast or parsed_address.is_unspecified:
         return ReachabilityResult(None, f"a CA can't connect to the address {address}", Http01Fault.UNREACHABLE)
     host = f"[{domain}]" if ":" in domain else domain
-    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{PROBE_TOKEN}")
+    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{expectation.token}")
     connections = HttpConnectionPool(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
     is_redirected = False
 
@@ -93,10 +150,10 @@ async def _probe_http01_address(domain: str, address: str) -> ReachabilityResult
                 response = await connections.handle_async_request(request)
                 body = await read_response_body(response, _MAX_RESPONSE_BYTES)
                 if not response.has_redirect_location:
-                    if str(ChallengeNotFound(PROBE_TOKEN)).encode() in (body or b""):
-                        return ReachabilityResult(True, f"{address} reaches this server")
                     status = response.status_code
-                    detail = f"{address} reaches a different server, which answers with status {status}"
+                    if expectation.is_met(status, body or b""):
+                        return ReachabilityResult(True, f"{address} {expectation.success}")
+                    detail = f"{address} {expectation.failure}, which answers with status {status}"
                     fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
                     return describe_failure(False, detail, fault)
                 url = url.join(response.headers["location"])

@@ -19,6 +19,7 @@ from acme_manager.server.services.features.discovery.expiry import DiscoveredExp
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from acme_manager.server.services.hosts.reports.changes import HostChanges
@@ -50,6 +51,7 @@ class HostServices:
     identify_versions: Callable[[str, AgentHostReport], Awaitable[AgentHostReport]]  # receives the owner and a report
     enrollment: HostEnrollment
     sync_permissions: SyncPermissions
+    name_verifier: NameVerifier
     token_binder: HostTokenBinder
     access: HostAccessInspector
     token_users: TokenUsers
@@ -119,6 +121,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,
         sync_permissions=enrollment.sync_permissions,
+        name_verifier=NameVerifier(deps, enrollment.sync_permissions, core.certificates.authorization),
         token_binder=core.host_token_binder,
         access=inspector,
         token_users=core.token_users,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 from itertools import chain
 
 import dns.rdtypes.ANY.CAA
@@ -31,7 +31,7 @@ from acme_manager.server.dns.challenge import (
 from acme_manager.server.dns.lookup import DnsLookup, ResolvedRecords
 from acme_manager.server.dns.preflight import check_dns01_prerequisites, check_dns_persist_records
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.http01.reachability import ReachabilityCheck
+from acme_manager.server.http01.reachability import ReachabilityCheck, parse_unmapped_address
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.solvers import NO_CHALLENGE
 from acme_manager.server.services.preflight.request import (
@@ -161,7 +161,7 @@ async def check_challenge_addresses(
     async def check_addresses_of_name(identifier: Identifier) -> tuple[str, PreflightResult]:
         name = identifier.value
         if identifier.type is IdentifierType.IP:
-            if _is_private_address(name) and await _is_public_ca(issuer):
+            if is_private_address(name) and await is_public_ca(issuer):
                 detail = "public CAs do not issue certificates for private IP addresses"
                 return name, PreflightResult(
                     check=method, ok=False, detail=detail, remedy="choose an issuer that is a private CA"
@@ -182,7 +182,7 @@ async def check_challenge_addresses(
                 "remove the name from the certificate"
             )
             return name, PreflightResult(check=method, ok=False, detail=detail, remedy=remedy)
-        if all(map(_is_private_address, addresses)) and await _is_public_ca(issuer):
+        if all(map(is_private_address, addresses)) and await is_public_ca(issuer):
             detail = (
                 f"the name resolves only to private addresses ({', '.join(addresses)}), which a public CA can't reach"
             )
@@ -223,16 +223,27 @@ def _add_final_urls(
         yield name, replace(result, detail=f"{result.detail} (final URL: {url})") if url else result
 
 
-async def _is_public_ca(issuer: IssuerMetadataCache | None) -> bool:
-    """Return True if a CA is known to be public: only public CAs have CAA identities."""
+async def is_public_ca(issuer: IssuerMetadataCache | None) -> bool | None:
+    """Return True if a CA is public, and None if that is unknown. Only public CAs have CAA identities."""
     with trio.move_on_after(CHECK_TIMEOUT_SECONDS / 2):
         ca_metadata = None if issuer is None else await issuer.get_metadata_or_error()
-        return isinstance(ca_metadata, IssuerMetadata) and bool(ca_metadata.caa_identities)
-    return False
+        if isinstance(ca_metadata, IssuerMetadata):
+            return bool(ca_metadata.caa_identities)
+    return None
 
 
-def _is_private_address(address: str) -> bool:
-    return any(ip_address(address) in network for network in _PRIVATE_NETWORKS)
+def is_private_address(address: str) -> bool:
+    """Return True for an address that a public CA can't reach."""
+    parsed_address = parse_unmapped_address(address)
+    return any(parsed_address in network for network in _PRIVATE_NETWORKS)
+
+
+async def resolve_addresses(lookup: DnsLookup, identifier: Identifier) -> Sequence[str]:
+    """Return the addresses to which a CA may connect for a name, IPv6 first. Raises DnsFailed."""
+    if identifier.type is IdentifierType.IP:
+        return [identifier.value]
+    answers = [await lookup.fetch_records(identifier.value, record_type) for record_type in (AAAA, A)]
+    return [str(address) for answer in answers for address in answer.data]
 
 
 _MAX_CONCURRENT_LOOKUPS = 16

@@ -22,7 +22,12 @@ from acme_manager.common.util.pauses import PauseDetector
 from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.http01.reachability import ReachabilityCheck, check_http01_reachability
+from acme_manager.server.http01.reachability import (
+    NameChallengeProbe,
+    ReachabilityCheck,
+    check_http01_reachability,
+    probe_name_challenge,
+)
 from acme_manager.server.notifiers.send import is_usable_apprise_url
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
@@ -56,6 +61,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     upgrade_backup_made: trio.Event = msgspec.field(default_factory=trio.Event)  # in the earlier storage format
     is_usable_apprise_url: Callable[[str], Awaitable[bool]] = is_usable_apprise_url  # starts a process
     probe_http01: ReachabilityCheck = check_http01_reachability
+    probe_name_challenge: NameChallengeProbe = probe_name_challenge
 
     @classmethod
     def from_config(cls, config: Config, flags: Flags, sources: ConfigSources, hangup: WakeupEvent) -> NodeContext:

@@ -372,6 +372,8 @@ HOST_API = (
         changes=False,
         refused_with=429,
     ),
+    Route("POST /api/v1/sync/challenge", Principal.HOST_TOKEN, json={}, changes=False),
+    Route("POST /api/v1/sync/verification", Principal.HOST_TOKEN, json={"names": ["*.new.example"]}, changes=False),
     Route("GET /api/v1/targets", OVERSEERS),
     Route("GET /api/v1/targets/setup", OVERSEERS, query=OF_SHOP),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from unittest.mock import MagicMock
 
 import pytest
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.server.http01.reachability import Http01Fault, check_http01_reachability
+from acme_manager.domain.hosts.sync import NameChallenge
+from acme_manager.server.http01.reachability import Http01Fault, check_http01_reachability, probe_name_challenge
 from tests.support.loopback_address import ADDRESS, reserve_address
 
 NAME = "www.example.test"
@@ -105,3 +108,23 @@ async def test_failure_has_the_final_url_and_one_fix(status, location, fault):
 
 async def test_closed_port_suggests_cname_delegation():
     assert "CNAME delegation" in (await check_http01_reachability(NAME, [ADDRESS])).remedy
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("status", "body", "ok"),
+    [("200 OK", "value", True), ("404 Not Found", "value", False), ("200 OK", "a value", False)],
+)
+async def test_name_challenge_needs_exactly_the_value(status, body, ok):
+    async with web_server(status, body):
+        assert (await probe_name_challenge(NAME, ADDRESS, NameChallenge(token="token", value="value"))).ok is ok
+
+
+async def test_server_without_an_ipv6_route_does_not_probe(monkeypatch):
+    sockets = MagicMock()
+    sockets.socket().__enter__().connect.side_effect = OSError(errno.ENETUNREACH, "Network is unreachable")
+    sockets.socket().__exit__.return_value = False
+    monkeypatch.setattr("acme_manager.server.http01.reachability.socket", sockets)
+    monkeypatch.setattr("acme_manager.server.http01.reachability.HttpConnectionPool", None)
+    result = await probe_name_challenge(NAME, "2001:db8::1", NameChallenge(token="token", value="value"))
+    assert (result.ok, result.server_lacks_ipv6) == (None, True)

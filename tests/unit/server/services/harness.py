@@ -119,6 +119,11 @@ async def fake_http01_probe(name: str, addresses: Sequence[str]) -> Reachability
     return ReachabilityResult(True, f"{addresses[-1]} leads to this server")
 
 
+async def fake_name_challenge_probe(name: str, address: str, _challenge: object) -> ReachabilityResult:
+    """Simulate the request for a host's challenge. Every name without "elsewhere" reaches the host that asks."""
+    return ReachabilityResult("elsewhere" not in name, f"{address} has answered")
+
+
 async def always_healthy() -> None:
     """Pass the storage health check."""
 
@@ -267,6 +272,7 @@ def make_memory_deps(
         issuers_changed=WakeupEvent(),
         is_usable_apprise_url=_is_usable_apprise_url,
         probe_http01=fake_http01_probe,
+        probe_name_challenge=fake_name_challenge_probe,
     )
     return make_node_deps(context, storage, cluster, state, issuers, solvers)
 

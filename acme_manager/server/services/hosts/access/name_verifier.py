@@ -1,0 +1,226 @@
+"""Verifies that names reach one host, and not only the HTTP-01 responder that all hosts share.
+
+The host's relay answers a random token with an independent random value. Neither the responder nor a site that echoes
+the request's path can produce that value. Runs on the leader, and stores nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+
+import attrs
+import trio
+
+from acme_manager.common.config.known_cas import KNOWN_CAS, extract_acme_host
+from acme_manager.common.errors import (
+    AccessDenied,
+    Conflict,
+    DnsFailed,
+    InvalidRequest,
+    NameNotAllowed,
+    RateLimited,
+)
+from acme_manager.common.net.http01 import NAME_CHALLENGE_PREFIX
+from acme_manager.common.util.cache import ExpiringCache
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.throttle import PerSourceTokenBuckets
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
+from acme_manager.domain.hosts.sync import (
+    MAX_NAMES_PER_VERIFICATION,
+    NameChallenge,
+    NameResult,
+    NameStatus,
+    NameVerification,
+    NameVerificationParams,
+)
+from acme_manager.server.http01.reachability import ReachabilityResult
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
+from acme_manager.server.services.preflight.dns import is_private_address, is_public_ca, resolve_addresses
+from acme_manager.server.services.preflight.request import IssuerMetadataCache
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+CHALLENGE_LIFETIME_SECONDS = 60.0
+VERIFICATION_LIFETIME_SECONDS = 900.0
+NAME_BURST_PER_TOKEN = 3000
+_NAMES_PER_SECOND_PER_TOKEN = 5
+_NAME_BURST_PER_SERVER = 30_000
+_NAMES_PER_SECOND_PER_SERVER = 50
+_MAX_CACHE_ENTRIES = 100_000  # more than the rate limit lets through in a lifetime, so no host evicts another's entry
+_MAX_ADDRESSES_PER_NAME = 8
+_MAX_CONCURRENT_NAMES_PER_REQUEST = 32
+_MAX_CONCURRENT_NAMES_PER_SERVER = 256
+_TIMEOUT_SECONDS = 25.0  # for all names of a request
+_RANDOM_BYTES = 32
+_ALL_TOKENS = ""
+_KNOWN_PUBLIC_CA_HOSTS = frozenset(extract_acme_host(ca.ca_dir_url) for ca in KNOWN_CAS.values())
+_TIMED_OUT = NameResult(
+    status=NameStatus.NOT_CHECKED, detail=f"the server could not check the name within {_TIMEOUT_SECONDS:g} s"
+)
+
+
+@attrs.frozen(kw_only=True)
+class _Permit:
+    """The rights of a host that has the permission. `is_public_ca` is None if the issuer's CA does not respond."""
+
+    acting_token: Token
+    issuer: str
+    is_public_ca: bool | None
+
+
+class NameVerifier:
+    """Gives challenges to hosts, requests the challenges at the hosts' names, and remembers the results."""
+
+    def __init__(self, deps: NodeDeps, permissions: SyncPermissions, authorization: CertificateAuthorizer) -> None:
+        self._deps = deps
+        self._permissions = permissions
+        self._authorization = authorization
+        self._challenge_values = ExpiringCache[str](CHALLENGE_LIFETIME_SECONDS, _MAX_CACHE_ENTRIES)
+        self._token_ids_by_name = ExpiringCache[str](VERIFICATION_LIFETIME_SECONDS, _MAX_CACHE_ENTRIES)
+        self._token_buckets = PerSourceTokenBuckets(NAME_BURST_PER_TOKEN, 1 / _NAMES_PER_SECOND_PER_TOKEN)
+        self._server_bucket = PerSourceTokenBuckets(_NAME_BURST_PER_SERVER, 1 / _NAMES_PER_SECOND_PER_SERVER)
+        self._name_slots = trio.Semaphore(_MAX_CONCURRENT_NAMES_PER_SERVER)
+
+    def create_challenge(self, host_token: Token) -> NameChallenge:
+        """Return a challenge for one verification with this API token. Raises RateLimited."""
+        self._count_names(host_token.id, 1)
+        challenge = NameChallenge(
+            token=NAME_CHALLENGE_PREFIX + secrets.token_urlsafe(_RANDOM_BYTES),
+            value=secrets.token_urlsafe(_RANDOM_BYTES),
+        )
+        self._challenge_values.put(f"{host_token.id} {challenge.token}", challenge.value)
+        return challenge
+
+    async def verify(self, host_token: Token, params: NameVerificationParams) -> NameVerification:
+        """Return where each name leads. Raises InvalidRequest, RateLimited, and Conflict for an unknown challenge."""
+        if len(params.names) > MAX_NAMES_PER_VERIFICATION:
+            raise InvalidRequest(f"'names' can have at most {MAX_NAMES_PER_VERIFICATION} names", "names")
+        results = dict.fromkeys(params.names, _TIMED_OUT)
+        self._count_names(host_token.id, max(len(results), 1))
+        challenge = self._use_challenge(host_token.id, params.token) if params.token else None
+        permit = await self._find_permit(host_token)
+
+        async def check_name(name: str) -> None:
+            async with self._name_slots:
+                results[name] = await self._check_name(name, permit, challenge)
+
+        with trio.move_on_after(_TIMEOUT_SECONDS):
+            await map_concurrently(check_name, list(results), max_concurrency=_MAX_CONCURRENT_NAMES_PER_REQUEST)
+        for name, result in results.items():
+            self._remember(host_token.id, name, result.status)
+        return NameVerification(names=results)
+
+    def list_unverified(self, token_id: str, names: Iterable[str]) -> Sequence[str]:
+        """Return the names that have not recently reached the host with this API token."""
+        return [name for name in names if self._token_ids_by_name.get(_normalize_name(name)) != token_id]
+
+    def _remember(self, token_id: str, name: str, status: NameStatus) -> None:
+        """Record a result. A name belongs to the host that it has reached last."""
+        key = _normalize_name(name)
+        if status is NameStatus.REACHES_HOST:
+            self._token_ids_by_name.put(key, token_id)
+        elif status is not NameStatus.NOT_CHECKED and self._token_ids_by_name.get(key) == token_id:
+            self._token_ids_by_name.invalidate(key)
+
+    def _count_names(self, token_id: str, count: int) -> None:
+        now = trio.current_time()
+        wait_seconds = max(
+            self._token_buckets.compute_wait_seconds(token_id, now, count),
+            self._server_bucket.compute_wait_seconds(_ALL_TOKENS, now, count),
+        )
+        if wait_seconds:
+            raise RateLimited(f"too many names were verified: try again in {math.ceil(wait_seconds)} s", wait_seconds)
+        self._token_buckets.record_attempt(token_id, now, count)
+        self._server_bucket.record_attempt(_ALL_TOKENS, now, count)
+
+    def _use_challenge(self, token_id: str, challenge_token: str) -> NameChallenge:
+        key = f"{token_id} {challenge_token}"
+        value = self._challenge_values.get(key)
+        if value is None:
+            raise Conflict("the name challenge is unknown, used or expired: run the command again")
+        self._challenge_values.invalidate(key)
+        return NameChallenge(token=challenge_token, value=value)
+
+    async def _find_permit(self, host_token: Token) -> _Permit | None:
+        if host_token.sync_permission is None:
+            return None
+        try:
+            acting_token = self._permissions.get_acting_token(host_token)
+        except AccessDenied:  # the examination tells the host why
+            return None
+        issuer = host_token.sync_permission.issuer
+        is_known_ca = extract_acme_host(self._deps.settings.issuers[issuer].ca_dir_url) in _KNOWN_PUBLIC_CA_HOSTS
+        is_public = is_known_ca or await is_public_ca(IssuerMetadataCache(self._deps.issuers, issuer))
+        return _Permit(acting_token=acting_token, issuer=issuer, is_public_ca=is_public)
+
+    async def _check_name(self, name: str, permit: _Permit | None, challenge: NameChallenge | None) -> NameResult:
+        try:
+            identifier = parse_identifier(name, "names")
+            if identifier.wildcard or identifier.type not in {IdentifierType.DNS, IdentifierType.IP}:
+                return NameResult(status=NameStatus.NOT_CHECKED, detail="HTTP-01 can't validate this kind of name")
+            if permit:
+                self._authorize_name(permit, identifier)
+            addresses = await resolve_addresses(self._deps.solvers.lookup, identifier)
+        except NameNotAllowed as error:
+            return NameResult(status=NameStatus.NOT_ALLOWED, detail=str(error))
+        except (InvalidRequest, DnsFailed) as error:
+            return NameResult(status=NameStatus.NOT_CHECKED, detail=str(error))
+        if not addresses:
+            return NameResult(status=NameStatus.MISSING, detail="the name has neither an A nor an AAAA record")
+        if permit is None:  # such a host may ask for any name, so it doesn't learn the addresses
+            return NameResult(status=NameStatus.NOT_CHECKED, detail="this host has no permission to verify names")
+        return await self._check_addresses(identifier.value, addresses, permit, challenge)
+
+    def _authorize_name(self, permit: _Permit, identifier: Identifier) -> None:
+        """Raise NameNotAllowed unless the owner may have a name. Quotas and approvals are left to the order."""
+        certificate = Certificate(owner=permit.acting_token.username, issuer=permit.issuer, domain=identifier.value)
+        self._authorization.check_limits_of_new_issuer(permit.acting_token, certificate)
+
+    async def _check_addresses(
+        self, name: str, addresses: Sequence[str], permit: _Permit, challenge: NameChallenge | None
+    ) -> NameResult:
+        private_addresses = list(filter(is_private_address, addresses))
+        if private_addresses and permit.is_public_ca is None:
+            detail = f"the issuer '{permit.issuer}' is unavailable, and may be unable to reach {private_addresses[0]}"
+            return NameResult(status=NameStatus.NOT_CHECKED, detail=detail)
+        if permit.is_public_ca:
+            addresses = [address for address in addresses if address not in private_addresses]
+        if not addresses:
+            detail = (
+                f"a public CA can't reach the name, which has only private addresses such as {private_addresses[0]}"
+            )
+            return NameResult(status=NameStatus.MISSING, detail=detail)
+        if len(addresses) > _MAX_ADDRESSES_PER_NAME:
+            detail = f"the name has more than {_MAX_ADDRESSES_PER_NAME} addresses"
+            return NameResult(status=NameStatus.NOT_CHECKED, detail=detail)
+        if challenge is None:
+            return NameResult(status=NameStatus.NOT_CHECKED, detail=f"the name resolves to {', '.join(addresses)}")
+        probe = self._deps.context.probe_name_challenge
+        probes = await map_concurrently(lambda address: probe(name, address, challenge), addresses)
+        return NameResult(status=_combine_probes(probes), detail="; ".join(probe.detail for probe in probes))
+
+
+def _combine_probes(probes: Collection[ReachabilityResult]) -> NameStatus:
+    """Return the status of a name from the probes of all its addresses.
+
+    On a server without IPv6, the IPv4 addresses decide. A host that answers at all of them could validate the name at
+    any CA that uses IPv4.
+    """
+    probes = [probe for probe in probes if not probe.server_lacks_ipv6]
+    has_own_answer = any(probe.ok for probe in probes)
+    if any(probe.ok is False or probe.has_external_redirect for probe in probes):
+        return NameStatus.SHARED if has_own_answer else NameStatus.ELSEWHERE
+    if has_own_answer and all(probe.ok for probe in probes):
+        return NameStatus.REACHES_HOST
+    return NameStatus.UNREACHABLE
+
+
+def _normalize_name(name: str) -> str:
+    with suppress(InvalidRequest):
+        return parse_identifier(name).value
+    return name
