@@ -14,6 +14,7 @@ STATE_FILE_NAME = ".acme-manager-client.json"
 TOKENS_FILE_NAME = ".acme-manager-client.tokens"  # the renewed API tokens of this host
 NODES_FILE_NAME = ".acme-manager-client.nodes"  # the addresses of the server's nodes
 EVIDENCE_FILE_PREFIX = ".acme-manager-client.verified."  # followed by the host name
+SITE_HISTORY_FILE_PREFIX = ".acme-manager-client.sites."  # followed by the host name
 SETUP_RECORDS_FOLDER_NAME = "set-ups"  # beside a configuration that the install command has changed
 VERSIONS_FOLDER_NAME = ".acme-manager"
 RETAINED_KEYS_FOLDER_NAME = ".retained"  # in the folder of the versions

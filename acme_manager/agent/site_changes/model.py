@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
@@ -24,13 +25,74 @@ class ManagedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     has_other_uses: bool = False
 
 
+class SiteSource(msgspec.Struct, frozen=True, array_like=True):
+    """One configuration of a web server. `main_file` has its links resolved."""
+
+    web_server: str  # "nginx", "apache" or "haproxy"
+    main_file: str
+    container: str = ""
+
+
+class FileOrigin(enum.Enum):
+    """Where a site's certificate file comes from."""
+
+    MANAGED = enum.auto()
+    ACME = enum.auto()  # from another ACME client
+    PLACEHOLDER = enum.auto()  # from the web server's package, or missing
+    OWN = enum.auto()  # purchased or private
+    UNKNOWN = enum.auto()  # chosen at run time, or unreadable
+
+
+class CertificateFile(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate file that a site names. Only a managed file has an `identity`."""
+
+    path: Path
+    origin: FileOrigin
+    names: Sequence[str] = ()
+    identity: str = ""
+
+
+class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A `server` of nginx or a virtual host of Apache. For HAProxy, a certificate of a `bind`, or a name without one.
+
+    `names` include patterns. A block that is not `is_editable` keeps its names and certificates in use, but is no site
+    for `sync`: for example a backend on another port, or a block of a stopped web server.
+    """
+
+    source: SiteSource
+    file: Path
+    names: Sequence[str]
+    has_tls: bool = False
+    certificates: Sequence[CertificateFile] = ()
+    is_catch_all: bool = False  # has content for names that the block does not list
+    is_default: bool = False  # declared as the site for unknown names
+    redirects_to_https: bool = False
+    is_editable: bool = True
+
+    @property
+    def identities(self) -> Sequence[str]:
+        """The managed certificates that the block names."""
+        return [file.identity for file in self.certificates if file.identity]
+
+
+class HostBlocks(msgspec.Struct, frozen=True, kw_only=True):
+    """The blocks in the `sources` that were read. `proxied_names` get TLS from another program, such as Caddy."""
+
+    blocks: Sequence[SiteBlock]
+    sources: Collection[SiteSource]
+    proxied_names: Collection[str] = ()
+    read_errors: Sequence[str] = ()
+
+
 class SiteHistory(msgspec.Struct, frozen=True, kw_only=True):
     """What the present configuration can't show.
 
-    `site_names` has, for each certificate's identity, the names that a site with that certificate has ever had.
+    `site_names` has, for each certificate's identity, the names that a site with that certificate has ever had, as far
+    as the certificate covered them. `sources` has the configuration in which each of these names was last seen.
     """
 
     site_names: Mapping[str, frozenset[str]] = {}
+    sources: Mapping[str, SiteSource] = {}
     left_out_names: frozenset[str] = frozenset()
 
 
@@ -54,7 +116,8 @@ class CertificateChange(msgspec.Struct, frozen=True, kw_only=True):
     """A new certificate, or a managed `certificate` that differs from its sites.
 
     The certificate should have its present names, then `added_names`, without `dropped_names`. It is no longer needed
-    if `is_unused`. `unbound_names` are covered already, but their sites have another file or no TLS.
+    if `is_unused`, and then has no `dropped_names`. `unbound_names` are covered already, but their sites have another
+    file or no TLS.
     """
 
     certificate: ManagedCertificate | None = None

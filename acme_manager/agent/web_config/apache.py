@@ -37,6 +37,7 @@ _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
 _VARIABLE = re.compile(r"[$@]\{[^${}]+\}|[$%@]\w+")  # also the parameters of macros
 _BUILT_IN_MODULES = frozenset({"core", "http", "log_config", "logio", "so", "unixd", "version", "watchdog"})
 _CONDITIONS = frozenset({"ifdefine", "ifdirective", "iffile", "ifmodule", "ifsection", "ifversion"})
+_MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 _ANY_ADDRESS_SPELLINGS = frozenset({"", "_default_", ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 
 
@@ -110,7 +111,25 @@ def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Se
     tls_blocks = {id(site.block) for site in tls_sites}
     plain_blocks = (block for block in directives if block.name == "virtualhost" and id(block) not in tls_blocks)
     plain = [(block, list_server_names(block)) for block in plain_blocks]
-    return ServerSites(main_file=server_root / main_file, tls=tls_sites, plain=plain, references=references)
+    return ServerSites(
+        main_file=server_root / main_file,
+        tls=tls_sites,
+        plain=plain,
+        references=references,
+        mod_md_domains=list_mod_md_domains(directives),
+    )
+
+
+def list_mod_md_domains(directives: Sequence[Directive]) -> Sequence[str]:
+    """Return the names for which Apache's mod_md orders certificates."""
+    return [
+        word.lower()
+        for directive in directives
+        if directive.name in _MOD_MD_DIRECTIVES
+        for member in (directive, *directive.children)
+        if member is directive or member.name == "mdmember"
+        for word in member.words[1:]
+    ]
 
 
 def _list_sites_with_inherited_tls(

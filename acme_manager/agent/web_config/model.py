@@ -78,6 +78,7 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
     tls: Sequence[Site]
     plain: Sequence[tuple[Directive, Sequence[str]]] = ()
     references: Sequence[FileReference] = ()
+    mod_md_domains: Sequence[str] = ()  # whose certificates Apache orders itself
 
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:

@@ -4,25 +4,30 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import attrs
 import msgspec
 from cryptography import x509
 
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.file_sets import is_part_of_renewal
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, SkipReason
 from acme_manager.agent.setup.inventory.references import SEARCHED_PLACES, PathReference
-from acme_manager.agent.setup.inventory.sites import PLACEHOLDER_FILE_NAMES
 from acme_manager.agent.setup.inventory.survey import HostSurvey
-from acme_manager.agent.setup.web_servers.host_files import is_chain_only, read_chain
+from acme_manager.agent.setup.web_servers.host_files import is_chain_only
+from acme_manager.agent.site_changes.names import select_valid_names
+from acme_manager.agent.site_changes.origins import (
+    PLACEHOLDER_FILE_NAMES,
+    has_trusted_root,
+    is_private_certificate,
+    is_publicly_logged,
+    looks_purchased,
+)
 from acme_manager.agent.trust.trust_store import read_trusted_roots
-from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.common.util.clock import SystemClock
-from acme_manager.domain.certificates.client_validation import TrustStore, is_self_issued, validate_as_client
+from acme_manager.domain.certificates.client_validation import TrustStore, is_self_issued
 from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
     KeyType,
@@ -30,14 +35,10 @@ from acme_manager.domain.certificates.keys import (
     encryption_to_key_type,
     find_x509_extension,
 )
-from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
+from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.health.reasons import MAX_USUAL_ACME_LIFETIME_SECONDS
 from acme_manager.domain.hosts.migration import CurrentCa
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-
-# The CA/Browser Forum's policies for extended, organization and individual validation.
-_IDENTITY_VALIDATION_POLICIES = frozenset({"2.23.140.1.1", "2.23.140.1.2.2", "2.23.140.1.2.3"})
 
 
 class HostInventory(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,7 +97,7 @@ def find_trusted_file(places: AgentInstallation, names: Sequence[str], own_files
     trust = TrustStore(read_trusted_roots(None))
     for file in own_files:
         chain = read_chain(file)
-        if chain and _has_trusted_root(chain, trust):
+        if chain and has_trusted_root(chain, trust):
             return str(file)
     for candidate in take_inventory(places).candidates:
         if candidate.is_trusted and candidate.targets and any(is_name_covered(names, name) for name in candidate.names):
@@ -132,11 +133,11 @@ def _build_candidate(survey: HostSurvey, group: Sequence[_UsedCertificate], trus
     reasons = (_find_skip_reason(survey.read_chain(used.file), used.renewal, trust) for used in group)
     users = survey.list_users(reference for used in group for reference in used.references)
     return Candidate(
-        names=_select_valid_names(names, IdentifierType.DNS, IdentifierType.IP),
+        names=select_valid_names(names, IdentifierType.DNS, IdentifierType.IP),
         users=users,
         key_type=key_type if key_type.upper() in KeyType.__members__ else "",
         file=str(group[0].file),
-        is_trusted=any(_has_trusted_root(survey.read_chain(used.file), trust) for used in group),
+        is_trusted=any(has_trusted_root(survey.read_chain(used.file), trust) for used in group),
         renewals=renewals,
         reason=next(filter(None, reasons), None),
         ca=_describe_ca(survey, group, trust),
@@ -156,40 +157,20 @@ def _describe_ca(survey: HostSurvey, group: Sequence[_UsedCertificate], trust: T
             name=leaf.issuer.rfc4514_string(),
             key_id=key_id.key_identifier.hex() if key_id and key_id.key_identifier else "",
             acme_host=used.renewal.acme_host if used.renewal else "",
-            is_private=not _is_publicly_logged(leaf) and _has_trusted_root(chain, trust),
+            is_private=not is_publicly_logged(leaf) and has_trusted_root(chain, trust),
         )
         cas.append(ca)
     return max(cas, key=lambda ca: ca.is_private, default=None)
 
 
-def _has_trusted_root(chain: Sequence[x509.Certificate], trust: TrustStore) -> bool:
-    if len(chain) == 1 and _is_publicly_logged(chain[0]):  # the service has the chain in another file
-        return True
-    return validate_as_client(chain, SystemClock().now(), trust=trust).path[-1] in trust.roots
-
-
-def _is_publicly_logged(leaf: x509.Certificate) -> bool:
-    """Return True if the certificate is in Certificate Transparency logs, as from a public CA or its staging CA."""
-    return find_x509_extension(leaf, x509.PrecertificateSignedCertificateTimestamps) is not None
-
-
 def _find_skip_reason(
     chain: Sequence[x509.Certificate], renewal: ClientCertificate | None, trust: TrustStore
 ) -> SkipReason | None:
-    if is_self_issued(chain[0]) or not (_is_publicly_logged(chain[0]) or _has_trusted_root(chain, trust)):
+    if is_private_certificate(chain, lambda: trust):
         return SkipReason.PRIVATE
-    if renewal is None and _looks_purchased(chain[0]):
+    if renewal is None and looks_purchased(chain[0]):
         return SkipReason.PURCHASED
     return None
-
-
-def _looks_purchased(leaf: x509.Certificate) -> bool:
-    """Return True if the CA has validated more than the names, or the lifetime is longer than usual for ACME."""
-    policies = find_x509_extension(leaf, x509.CertificatePolicies) or ()
-    if any(policy.policy_identifier.dotted_string in _IDENTITY_VALIDATION_POLICIES for policy in policies):
-        return True
-    lifetime = leaf.not_valid_after_utc - leaf.not_valid_before_utc
-    return lifetime.total_seconds() > MAX_USUAL_ACME_LIFETIME_SECONDS
 
 
 def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
@@ -200,16 +181,7 @@ def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
     taken_names = {name for sites in survey.web_servers for name in (*sites.covered_names, *sites.mod_md_names)}
     for sites in survey.web_servers:
         for site_names, file in sites.site_files:
-            names = [name for name in _select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]
+            names = [name for name in select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]
             taken_names.update(names)
             user = msgspec.structs.replace(sites.user, location=str(file))
             yield Candidate(names=names, users=[user], reason=SkipReason.NO_TLS)
-
-
-def _select_valid_names(names: Iterable[str], *types: IdentifierType) -> Sequence[str]:
-    """Return the names that a certificate can have, without patterns and `localhost`."""
-    identifiers = []
-    for name in names:
-        with suppress(InvalidRequest):
-            identifiers.append(parse_identifier(name))
-    return [name.value for name in identifiers if name.type in types and name.value != "localhost"]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.host.listeners import find_tcp_listeners
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.references import PathReference, get_service_name
 from acme_manager.agent.setup.inventory.survey import HostSurvey
-from acme_manager.agent.setup.web_servers.host_files import list_matching_paths, read_chain
+from acme_manager.agent.setup.web_servers.host_files import list_matching_paths
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.tls_probe.target import parse_probe_target
 

@@ -10,10 +10,10 @@ import attrs
 import trio
 
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.references import has_running_processes
-from acme_manager.agent.setup.web_servers.host_files import read_chain
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.common.tls_probe.leaf import LeafCertificate

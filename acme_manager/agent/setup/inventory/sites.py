@@ -14,10 +14,9 @@ from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedC
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import list_running_config_files
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
+from acme_manager.agent.site_changes.origins import PLACEHOLDER_FILE_NAMES
+from acme_manager.agent.web_config.apache import list_mod_md_domains
 from acme_manager.domain.certificates.wildcards import is_name_covered
-
-PLACEHOLDER_FILE_NAMES = frozenset({"ssl-cert-snakeoil.pem", "localhost.crt"})  # from Debian's and Red Hat's packages
-_MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 
 
 @attrs.frozen(kw_only=True)
@@ -91,14 +90,7 @@ def _list_covered_names(listeners: Collection[Listener], *, has_own_acme_client:
 def _list_mod_md_names(files: PlannedConfigFiles, listeners: Collection[Listener]) -> set[str]:
     """Return the names of the sites with a managed domain, to which mod_md adds the site's other names by default."""
     directives, _ = apache.read_configuration(files)
-    managed = [
-        word.lower()
-        for directive in directives
-        if directive.name in _MOD_MD_DIRECTIVES
-        for member in (directive, *directive.children)
-        if member is directive or member.name == "mdmember"
-        for word in member.words[1:]
-    ]
+    managed = list_mod_md_domains(directives)
     sites = (names for listener in listeners for names, _ in listener.site_files)
     return {name for names in sites if any(is_name_covered(managed, name) for name in names) for name in names}
 

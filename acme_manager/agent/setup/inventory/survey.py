@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory import acme_sh, certbot, lego
 from acme_manager.agent.setup.inventory.file_sets import Use, build_agent_file_set, build_client_file_set, is_below_any
@@ -26,7 +27,7 @@ from acme_manager.agent.setup.inventory.references import (
 from acme_manager.agent.setup.inventory.sites import WebServerSites, read_web_server_sites
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers
-from acme_manager.agent.setup.web_servers.host_files import read_chain, read_settings_text, strip_comment_lines
+from acme_manager.agent.setup.web_servers.host_files import read_settings_text, strip_comment_lines
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -15,6 +15,7 @@ import attrs
 from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.host.service_config import read_small_file_or_empty
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.file_sets import is_below_any
@@ -22,7 +23,7 @@ from acme_manager.agent.setup.inventory.sites import read_web_server_sites
 from acme_manager.agent.setup.inventory.survey import list_managed_folders
 from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
-from acme_manager.agent.setup.web_servers.host_files import is_chain_of, read_chain, read_settings_text
+from acme_manager.agent.setup.web_servers.host_files import is_chain_of, read_settings_text
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.pki_files import PkiFile

@@ -244,10 +244,14 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
                     "that name its own site with that certificate"
                 )
 
-    def require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
-        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
+    def require_safe_programs(self) -> None:
+        """Raise WritableByOtherUser unless only root can change the programs."""
         programs = map(find_executable, (self.program, *self.process_names, *self.helper_programs))
         require_writable_only_by_root(self.kind.name, [Path(program) for program in programs if program])
+
+    def require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
+        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
+        self.require_safe_programs()
         files = PlannedConfigFiles(edits)
         code_files = list(self.list_code_files(files))
         paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from cryptography import x509
 
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.host.service_config import is_system_trust_store, read_small_file_or_empty
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.discovery.pem_files import find_leaf_certificates, is_ca_certificate
+from acme_manager.domain.discovery.pem_files import is_ca_certificate
 
 _COMMENT_LINE = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
 _HOME_FOLDERS = ("root", "home/*", "var/lib/*")
@@ -29,16 +30,6 @@ def read_settings_text(path: Path) -> str:
 def strip_comment_lines(text: str) -> str:
     """Return a text with empty lines in place of its comment lines, so that the other lines keep their numbers."""
     return _COMMENT_LINE.sub("", re.sub(r"\r\n?", "\n", text))
-
-
-def read_chain(path: Path) -> Sequence[x509.Certificate]:
-    """Return a service's certificate, followed by the file's other certificates; empty if the file has none."""
-    with suppress(*UNREADABLE_X509):
-        file = PkiFile(read_small_file_or_empty(path), decrypt=False)
-        leaves = find_leaf_certificates(file)
-        if len(leaves) == 1 and not is_system_trust_store(path):  # a file with several is a trust store too
-            return list(dict.fromkeys([leaves[0].certificate, *file.certificates]))
-    return []
 
 
 def is_chain_only(path: Path) -> bool:

@@ -28,6 +28,7 @@ from acme_manager.agent.setup.targets.model import TargetResult
 from acme_manager.agent.setup.transaction import addresses, apply
 from acme_manager.agent.setup.web_servers import nginx, processes
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.site_changes import origins
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.access.token import encode_bearer_token
@@ -200,7 +201,8 @@ class MigratingHost:
         for module in (web_server_facts, proposal):
             monkeypatch.setattr(module, "find_http_web_server", lambda: self.http_server)
         monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
-        monkeypatch.setattr(inventory, "_has_trusted_root", lambda *_: True)
+        for module in (inventory, origins):
+            monkeypatch.setattr(module, "has_trusted_root", lambda *_: True)
         monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)
         monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
         monkeypatch.setattr(apply, "SiteComparison", FakeComparison)

@@ -1,0 +1,114 @@
+"""Reads the installed web servers and the agent's certificates, for the comparison in `agent/site_changes`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.site_changes.blocks import HAPROXY, NGINX, list_haproxy_blocks, list_site_blocks
+from acme_manager.agent.site_changes.certificates import CertificateFileReader, read_managed_certificates
+from acme_manager.agent.site_changes.comparison import compare_sites
+from acme_manager.agent.site_changes.history import load_history, update_history
+from acme_manager.agent.site_changes.model import HostBlocks, ManagedCertificate, SiteBlock, SiteComparison, SiteSource
+from acme_manager.agent.state.state_file import open_state_file
+from acme_manager.agent.verification.evidence_store import EvidenceStore
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.haproxy import list_plain_only_names, read_haproxy_sites
+from acme_manager.agent.web_config.nginx import read_nginx_sites
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.certificates.names import normalize_name
+
+_log = structlog.get_logger(__name__)
+_CADDY = "caddy"
+
+
+def compare_host_sites(
+    facts: HostFacts, *, left_out_names: Collection[str], named: Collection[str] = ()
+) -> SiteComparison:
+    """Return what `sync` would do, and change nothing. Blocks.
+
+    The sites with a name in `named` count even if they are left out or have their own certificate. Raises
+    AcmeManagerError and OSError if the agent's own files can't be read.
+    """
+    host, certificates = _read_host(facts)
+    history = replace(load_history(facts.places.get_certificate_dir()), left_out_names=frozenset(left_out_names))
+    return compare_sites(host, certificates, history, [normalize_name(name) for name in named])
+
+
+def record_site_history(facts: HostFacts, left_out_names: Collection[str]) -> None:
+    """Store the sites' present names, and the left-out names for the agent's service. Blocks, and only logs a failure.
+
+    `facts` must be an observation from after the command's changes.
+    """
+    try:
+        folder = facts.places.get_certificate_dir()
+        if facts.places.config.exists() and folder.is_dir():
+            host, certificates = _read_host(facts)
+            update_history(folder, host.blocks, {certificate.identity for certificate in certificates}, left_out_names)
+    except (AcmeManagerError, OSError) as error:
+        _log.warning(
+            "the names of this host's sites could not be stored, so `sync` may not notice a removed site. Correct the "
+            "cause in the err field; the agent's next run stores the names",
+            err=str(error),
+        )
+
+
+def _read_host(facts: HostFacts) -> tuple[HostBlocks, Sequence[ManagedCertificate]]:
+    config = facts.places.load_config(pull_only=facts.installs_all_certificates)
+    entries = trio.run(lambda: open_state_file(config.common, read_only=True)).entries
+    certificates = list(read_managed_certificates(config, entries, EvidenceStore().load(config.common)))
+    return _read_web_servers(facts, CertificateFileReader(config, certificates)), certificates
+
+
+def _read_web_servers(facts: HostFacts, reader: CertificateFileReader) -> HostBlocks:
+    """Read all installed web servers. A stopped one is not edited while another one runs."""
+    installed = facts.web_servers.installed
+    running = [name for name, server in installed.items() if server.is_running] if len(installed) > 1 else []
+    blocks = list[SiteBlock]()
+    sources = []
+    proxied_names = set[str]()
+    errors = []
+    for name, server in installed.items():
+        is_active = name in running or not running
+        try:
+            server.require_safe_programs()
+            main_file = server.locate_main_file()
+            if not main_file.is_relative_to(facts.places.path.absolute()):
+                continue
+            if name == _CADDY:
+                proxied_names.update(_list_tls_names(server) if is_active else ())
+                continue
+            source = SiteSource(name, os.path.realpath(main_file))
+            server_blocks = _read_blocks(server, source, main_file, reader)
+        except (AcmeManagerError, OSError, ValueError) as error:
+            errors.append(f"the sites of {server.kind.name} can't be read: {error}")
+            continue
+        sources.append(source)
+        blocks += server_blocks if is_active else [replace(block, is_editable=False) for block in server_blocks]
+    return HostBlocks(blocks=blocks, sources=sources, proxied_names=proxied_names, read_errors=errors)
+
+
+def _read_blocks(
+    server: WebServerDriver, source: SiteSource, main_file: Path, reader: CertificateFileReader
+) -> Sequence[SiteBlock]:
+    files = ConfigFiles()
+    if source.web_server == HAPROXY:
+        binds = read_haproxy_sites(files, [main_file])
+        return list(list_haproxy_blocks(source, binds, list_plain_only_names(files, main_file), reader))
+    if source.web_server == NGINX:  # the driver would run nginx again, to locate the main file
+        return list_site_blocks(source, read_nginx_sites(files, main_file), reader)
+    assert server.read_sites is not None
+    return list_site_blocks(source, server.read_sites(files), reader)
+
+
+def _list_tls_names(server: WebServerDriver) -> Collection[str]:
+    listeners = server.read_listeners(ConfigFiles(), NewCertificate(names=(), paths=[os.devnull]))
+    return {name for listener in listeners.values() if listener.has_tls for name in listener.site_names}

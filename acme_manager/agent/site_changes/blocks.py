@@ -1,0 +1,95 @@
+"""Turns the configuration of nginx, Apache or HAProxy into blocks of one form. Everything here blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from acme_manager.agent.site_changes.certificates import CertificateFileReader
+from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, SiteBlock, SiteSource
+from acme_manager.agent.web_config import apache, nginx
+from acme_manager.agent.web_config.model import ANY_PORT, HTTP_PORT, Directive, ServerSites, Site, split_host_and_port
+from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all, is_nginx_https_redirect
+from acme_manager.domain.certificates.wildcards import is_name_covered
+
+NGINX = "nginx"
+APACHE = "apache"
+HAPROXY = "haproxy"
+
+
+def list_site_blocks(source: SiteSource, sites: ServerSites, reader: CertificateFileReader) -> Sequence[SiteBlock]:
+    """Return the blocks of nginx or Apache. In each file, they keep their order."""
+    is_nginx = source.web_server == NGINX
+    list_names = nginx.list_server_names if is_nginx else apache.list_server_names
+    is_redirect = is_nginx_https_redirect if is_nginx else is_apache_https_redirect
+    main_file = Path(source.main_file)
+    blocks = []
+    for site in sites.tls:
+        names = list(dict.fromkeys([*list_names(site.block), *sorted(site.names)]))
+        certificates = [reader.describe(path, main_file) for path in site.certificate_files]
+        block = SiteBlock(
+            source=source,
+            file=site.block.path,
+            names=names,
+            has_tls=True,
+            certificates=_apply_mod_md(certificates, names, sites, main_file),
+            is_catch_all=is_catch_all(site.block),
+            is_default=site.is_default,
+        )
+        blocks.append((site.block, block))
+    for directive, plain_names in sites.plain:
+        block = SiteBlock(
+            source=source,
+            file=directive.path,
+            names=plain_names,
+            certificates=_apply_mod_md([], plain_names, sites, main_file),
+            redirects_to_https=is_redirect(directive, plain_names),
+            is_editable=_listens_on_port_80(directive),
+        )
+        blocks.append((directive, block))
+    return [block for _, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))]
+
+
+def _apply_mod_md(
+    certificates: Sequence[CertificateFile], names: Sequence[str], sites: ServerSites, main_file: Path
+) -> Sequence[CertificateFile]:
+    """Return a block's certificates, with one of unknown origin if Apache orders the certificate itself."""
+    if sites.mod_md_domains and any(is_name_covered(sites.mod_md_domains, name) for name in names):
+        return [*certificates, CertificateFile(path=main_file, origin=FileOrigin.UNKNOWN)]
+    return certificates
+
+
+def _listens_on_port_80(block: Directive) -> bool:
+    if block.name == "virtualhost":
+        return any(split_host_and_port(word, ANY_PORT)[1] in {HTTP_PORT, ANY_PORT} for word in block.words[1:])
+    ports = [port for (host, port), _ in nginx.parse_listen_directives(block) if not host.startswith("unix:")]
+    return HTTP_PORT in ports or all(child.name != "listen" for child in block.children)
+
+
+def list_haproxy_blocks(
+    source: SiteSource, binds: Sequence[Site], plain_names: Iterable[str], reader: CertificateFileReader
+) -> Iterator[SiteBlock]:
+    """Yield a block for each certificate of a `bind`, with the names that it serves, and one for each other name.
+
+    HAProxy serves a certificate for all its names, whatever the rules are. Other names get the first certificate.
+    """
+    main_file = Path(source.main_file)
+    for bind in binds:
+        files = [reader.describe(path, main_file) for path in bind.certificate_files]
+        exact_names = {name for file in files for name in file.names}
+        other_names = sorted(bind.names - exact_names)
+        for file in files:
+            names = [*file.names, *(name for name in other_names if is_name_covered(file.names, name))]
+            yield SiteBlock(
+                source=source, file=bind.block.path, names=names, has_tls=True, certificates=[file], is_catch_all=True
+            )
+        # A name without a certificate is new, also if the first certificate is a purchased one.
+        default_files = [file for file in files[:1] if file.identity]
+        default_files += [file for file in files if file.origin is FileOrigin.UNKNOWN]
+        for name in other_names:
+            if not is_name_covered(exact_names, name):
+                yield SiteBlock(
+                    source=source, file=bind.block.path, names=[name], has_tls=True, certificates=default_files
+                )
+    for name in plain_names:
+        yield SiteBlock(source=source, file=main_file, names=[name])

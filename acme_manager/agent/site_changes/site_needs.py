@@ -1,0 +1,191 @@
+"""Decides what one site needs: a new certificate, more names, other files, or nothing. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.agent.site_changes.grouping import BlockGroup
+from acme_manager.agent.site_changes.model import (
+    ComparedSite,
+    FileOrigin,
+    HostBlocks,
+    ManagedCertificate,
+    SiteBlock,
+    SiteHistory,
+)
+from acme_manager.agent.site_changes.names import select_site_names
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
+from acme_manager.domain.hosts.sites import SiteStatus
+
+
+@attrs.frozen
+class SiteNeeds:
+    """A site, and the names that `certificate` lacks or does not serve. Without a certificate, the site is new."""
+
+    site: ComparedSite
+    certificate: ManagedCertificate | None = None
+    missing_names: Sequence[str] = ()
+    unbound_names: Sequence[str] = ()
+
+
+class SiteExaminer:
+    """Examines the sites of one host. The sites with a name in `named` count even if a person has left them out."""
+
+    def __init__(
+        self, host: HostBlocks, certificates: Sequence[ManagedCertificate], history: SiteHistory, named: Collection[str]
+    ) -> None:
+        self._history = history
+        self._named = frozenset(named)
+        self._proxied_names = frozenset(host.proxied_names)
+        self._certificates = {certificate.identity: certificate for certificate in certificates}
+        self._listed_names = {name for block in host.blocks for name in block.names}
+        self._served_identities = {identity for block in host.blocks for identity in block.identities}
+        self._by_name = defaultdict[str, list[ManagedCertificate]](list)  # by present and by former name
+        for certificate in certificates:
+            for name in {*certificate.names, *history.site_names.get(certificate.identity, ())}:
+                self._by_name[name].append(certificate)
+        self._tls_blocks_by_name = defaultdict[str, list[SiteBlock]](list)
+        self._caught_names = set[str]()
+        for block in host.blocks:
+            if block.has_tls and any(file.origin is not FileOrigin.PLACEHOLDER for file in block.certificates):
+                for name in block.names:
+                    self._tls_blocks_by_name[name].append(block)
+            if block.is_catch_all:
+                self._caught_names.update(name for file in block.certificates if file.identity for name in file.names)
+
+    def examine(self, group: BlockGroup) -> SiteNeeds | None:
+        """Return what a site needs; None if another web server provides TLS for all its names."""
+        names = [name for name in group.names if not self._is_terminated_elsewhere(group, name)]
+        if not names:
+            return None
+        is_named = not self._named.isdisjoint(group.names)
+        left_out = frozenset() if is_named else self._history.left_out_names.intersection(names)
+        wanted = [name for name in names if name not in left_out]
+        present = self._find_present_certificate(group)
+        site = _describe_site(group, uncovered_names=[name for name in wanted if _is_uncovered(group, name)])
+        if not is_named:
+            if present is None and any(map(_has_own_certificate, group.blocks)):
+                return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE))
+            wanted = [name for name in wanted if not _has_only_own_certificates(group.blocks_by_name[name])]
+        certificate = present or self._find_certificate_for(wanted)
+        if certificate is None:
+            status = SiteStatus.LEFT_OUT if left_out else SiteStatus.NEW
+            return SiteNeeds(replace(site, status=status), missing_names=() if left_out else wanted)
+        unserved = [name for name in wanted if not self._is_served(group, name, replaces_own=is_named)]
+        missing = [name for name in unserved if not is_name_covered(certificate.names, name)]
+        unbound = [name for name in unserved if name not in missing]
+        if unbound:
+            missing += self._list_names_of_old_files(group, certificate)
+        status = SiteStatus.CURRENT
+        if unbound or (missing and present is None):
+            status = SiteStatus.OTHER_FILES
+        elif missing:
+            status = SiteStatus.NAMES_CHANGED
+        return SiteNeeds(replace(site, status=status, identity=certificate.identity), certificate, missing, unbound)
+
+    def _is_terminated_elsewhere(self, group: BlockGroup, name: str) -> bool:
+        """Return True if a name has no certificate in its site, but has TLS in another web server or proxy."""
+        own_blocks = group.blocks_by_name[name]
+        if any(block in own_blocks for block in self._tls_blocks_by_name.get(name, ())):
+            return False
+        tls_blocks = (
+            *self._tls_blocks_by_name.get(name, ()),
+            *self._tls_blocks_by_name.get(get_covering_wildcard(name), ()),
+        )
+        return is_name_covered(self._proxied_names, name) or any(
+            block.source != own_blocks[0].source and (block.is_editable or block.source.container)
+            for block in tls_blocks
+        )
+
+    def _find_present_certificate(self, group: BlockGroup) -> ManagedCertificate | None:
+        """Return the site's managed certificate. One that only came along with a copied file does not count."""
+        identities = dict.fromkeys(identity for block in group.blocks for identity in block.identities)
+        for certificate in (self._certificates[identity] for identity in identities):
+            if any(is_name_covered(certificate.names, name) or self._had(certificate, name) for name in group.names):
+                return certificate
+        return None
+
+    def _find_certificate_for(self, names: Sequence[str]) -> ManagedCertificate | None:
+        """Return the best certificate that covers all names, or else has or had one of them."""
+        exact = [certificate for name in names for certificate in self._by_name.get(name, ())]
+        wildcards = [
+            certificate for name in names[:1] for certificate in self._by_name.get(get_covering_wildcard(name), ())
+        ]
+
+        def covers_all(certificate: ManagedCertificate) -> bool:
+            return all(is_name_covered(certificate.names, name) for name in names)
+
+        def rank(certificate: ManagedCertificate) -> tuple[bool, int, int]:
+            former_count = sum(self._had(certificate, name) for name in names)
+            return covers_all(certificate), former_count, sum(name in certificate.names for name in names)
+
+        return max([*exact, *filter(covers_all, wildcards)], key=rank, default=None)
+
+    def _had(self, certificate: ManagedCertificate, name: str) -> bool:
+        return name in self._history.site_names.get(certificate.identity, ())
+
+    def _is_served(self, group: BlockGroup, name: str, *, replaces_own: bool) -> bool:
+        """Return True if a name gets a managed certificate that covers it, wherever the name can get one."""
+        blocks = group.blocks_by_name[name]
+        tls_blocks = [block for block in blocks if block.has_tls and (replaces_own or not _has_own_certificate(block))]
+        if tls_blocks:
+            return all(
+                any(file.identity and is_name_covered(file.names, name) for file in block.certificates)
+                for block in tls_blocks
+            )
+        if not all(block.redirects_to_https for block in blocks):
+            return name in self._caught_names
+        # Such a block can't get TLS, because the block would then redirect to itself.
+        candidates = (*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ()))
+        return any(
+            certificate.identity in self._served_identities and is_name_covered(certificate.names, name)
+            for certificate in candidates
+        )
+
+    def _list_names_of_old_files(self, group: BlockGroup, certificate: ManagedCertificate) -> Sequence[str]:
+        """Return the names that only another client's certificate has, and that the site may serve as the default."""
+        files = (file for block in group.blocks for file in block.certificates if file.origin is FileOrigin.ACME)
+        return [
+            name
+            for name in select_site_names(name for file in files for name in file.names)
+            if not (name in self._listed_names or name in self._by_name or name in self._history.left_out_names)
+            and not is_name_covered(certificate.names, name)
+        ]
+
+
+def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> ComparedSite:
+    blocks = group.blocks
+    files = [file for block in blocks for file in block.certificates]
+    wrong_identities = (
+        identity for name in uncovered_names for block in group.blocks_by_name[name] for identity in block.identities
+    )
+    return ComparedSite(
+        web_server=blocks[0].source.web_server,
+        names=group.names,
+        file=blocks[0].file,
+        status=SiteStatus.CURRENT,
+        identity=next(wrong_identities, ""),
+        foreign_files=list(dict.fromkeys(file.path for file in files if not file.identity)),
+        uncovered_names=uncovered_names,
+    )
+
+
+def _is_uncovered(group: BlockGroup, name: str) -> bool:
+    """Return True if a name gets a managed certificate, and none that covers the name. A pattern has no clients."""
+    files = [file for block in group.blocks_by_name[name] for file in block.certificates]
+    is_covered = any(is_name_covered(file.names, name) or file.origin is FileOrigin.UNKNOWN for file in files)
+    return any(file.identity for file in files) and not (is_covered or name.startswith("*"))
+
+
+def _has_own_certificate(block: SiteBlock) -> bool:
+    origins = {file.origin for file in block.certificates}
+    return FileOrigin.MANAGED not in origins and not origins.isdisjoint({FileOrigin.OWN, FileOrigin.UNKNOWN})
+
+
+def _has_only_own_certificates(blocks: Sequence[SiteBlock]) -> bool:
+    tls_blocks = [block for block in blocks if block.has_tls]
+    return bool(tls_blocks) and all(map(_has_own_certificate, tls_blocks))
