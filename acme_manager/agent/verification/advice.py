@@ -22,6 +22,7 @@ from acme_manager.agent.verification.probe import (
     make_unverified_result,
     select_worst_probe_result,
 )
+from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
@@ -84,6 +85,7 @@ def _combine_successes(
     sites = {
         site
         for observation in observations
+        if observation.site_match is not SiteMatch.OTHER_SITE
         for site in format_verified_sites(observation.name, observation.listener.port, observation.protocol)
     }
     return TlsProbeResult(

@@ -202,6 +202,15 @@ def parse_san_leniently(san: str) -> frozenset[str]:
         return frozenset(split_comma_list(san))
 
 
+def is_single_dns_name(text: str) -> bool:
+    """Return True for a DNS name in its normal spelling, and False for a wildcard, an address or anything else."""
+    try:
+        identifier = parse_identifier(text)
+    except InvalidRequest:
+        return False
+    return identifier.type is IdentifierType.DNS and not identifier.wildcard and identifier.value == text
+
+
 def collect_certificate_names(domain: str, san: str) -> AbstractSet[str]:
     """Return all names of a certificate as strings, fast enough to search thousands of certificates."""
     text = f"{domain},{san}"

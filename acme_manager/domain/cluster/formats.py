@@ -134,6 +134,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 36 | the bindings of tokens have `grants`; older leaders would drop them, and an undo would leave the access |
 | 37 | host reports can have `sites`; older leaders would drop the sites, and end the alerts about their names |
 | 37 | host tokens can have a `sync_permission`; older leaders would drop the field |
+| 37 | the ports of automatic endpoints can have a `host`; older leaders would not keep the field current |
 """
 
 from __future__ import annotations
@@ -236,6 +237,7 @@ ALERT_RECORDS = 35
 BINDING_GRANTS = 36
 SITE_SYNC = 37
 REPORTED_SITES = 37
+SITE_HOSTS = 37
 NEWEST = 37
 
 RECORD_OWNER = ".acme-manager"

@@ -13,11 +13,21 @@ STANDARD_PORTS = (25, 110, 143, 443, 465, 587, 636, 993, 995, 8443)
 
 
 class VerifiedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A port on which an agent has verified a name. The port counts toward the limit of the host `reported_by`."""
+    """A port on which an agent has verified a name.
+
+    - `reported_by`: the enrolled name of the host toward whose limit the port counts.
+    - `host`: the name under which the host that has the site reports, if that is not `reported_by`.
+    """
 
     port: int
     starttls: str = ""
     reported_by: str
+    host: str = ""
+
+    @property
+    def host_name(self) -> str:
+        """The host that has the site, as on the Hosts page."""
+        return self.host or self.reported_by
 
 
 class MonitoredName(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -50,17 +60,19 @@ class MonitoredName(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     def list_endpoints(self) -> list[AutomaticEndpoint]:
         """Return an endpoint for each verified port."""
-        return [
-            AutomaticEndpoint(
-                owner=self.owner,
-                host=self.name,
-                port=verified.port,
-                starttls=verified.starttls,
-                confirmed_addresses=self.confirmed_addresses if verified.port in self.confirmed_ports else (),
-                source_certificate=self.certificate,
-            )
-            for verified in self.ports
-        ]
+        return list(map(self.build_endpoint, self.ports))
+
+    def build_endpoint(self, verified: VerifiedPort) -> AutomaticEndpoint:
+        """Return the endpoint for one of the name's ports."""
+        return AutomaticEndpoint(
+            owner=self.owner,
+            host=self.name,
+            port=verified.port,
+            starttls=verified.starttls,
+            confirmed_addresses=self.confirmed_addresses if verified.port in self.confirmed_ports else (),
+            source_certificate=self.certificate,
+            site_host=verified.host_name,
+        )
 
 
 def build_name_key(owner: str, name: str) -> str:

@@ -7,6 +7,8 @@ from ipaddress import ip_address
 
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.verdict import VerdictCode
 from acme_manager.domain.endpoints.address_policy import is_lan_address
@@ -69,6 +71,29 @@ def record_automatic_check(
         return replace(state, validated_in=validated_in)
     reasons = (problem.reason for problem in state.problems)
     return replace(state, problems=(), error=state.error or next(reasons, ""))
+
+
+def has_foreign_problem(state: EndpointState, certificate: Certificate) -> bool:
+    """Return True if an endpoint has a problem, and serves no version of a managed certificate."""
+    return bool(state.problems) and not any(served.is_version_of(certificate) for served in state.certificates)
+
+
+def outlasts_site(name: str, state: EndpointState, certificate: Certificate, host_addresses: Collection[str]) -> bool:
+    """Return True if an endpoint's last check still shows something about a certificate after the site's deletion.
+
+    A name of the certificate shows whether visitors get a copy, or another valid certificate. The names below a
+    wildcard are unlimited, so they count only with a copy outside `host_addresses`, those of the host's other sites.
+    """
+    if state.validated_in is None or has_foreign_problem(state, certificate):
+        return False
+    if name in collect_certificate_names(certificate.domain, certificate.san):
+        return state.error != NAME_NOT_FOUND_ERROR
+    copy_addresses = {
+        result.address
+        for result in state.addresses
+        if result.certificate is not None and result.certificate.is_version_of(certificate)
+    }
+    return bool(host_addresses) and not copy_addresses.issubset(host_addresses)
 
 
 def is_reported_by_host(code: str, status: EndpointStatus, installed: InstalledCertificate) -> bool:

@@ -105,9 +105,11 @@ class AutomaticEndpoint(MonitoredEndpoint, frozen=True, kw_only=True, gc=False):
     """An endpoint for a name that an agent has verified. It is derived from a `MonitoredName`, and never stored.
 
     Any valid certificate may be served. Problems affect the health of `source_certificate`, which covers the name.
+    `site_host` is the host that has the site, or was the last to have the site.
     """
 
     source_certificate: str
+    site_host: str
 
     @property
     def id(self) -> str:

@@ -10,7 +10,8 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import find_runbook_entry
-from acme_manager.domain.certificates.identity import build_version_key
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.identity import build_version_key, list_version_keys
 from acme_manager.domain.clock_skew import should_wait_until
 
 CHECK_INTERVAL_SECONDS = 3600
@@ -97,6 +98,10 @@ class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     def version_key(self) -> str:
         """The name of the managed version, which outlasts a rename; empty for an unmanaged certificate."""
         return build_version_key(self.managed.partition("/")[0], self.serial) if self.managed else ""
+
+    def is_version_of(self, certificate: Certificate) -> bool:
+        """Return True for any version of a managed certificate, also if that was renamed since the check."""
+        return self.managed == certificate.key or self.version_key in list_version_keys(certificate)
 
 
 class AddressResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -163,7 +163,8 @@ class InstalledCertificate:
     - `services`: up to 20 services that use the certificate. The server only displays them: health and alerts follow
       from `served` and `unseen`, which cover all services. Earlier releases omit and ignore the field.
     - `verified_sites`: up to 250 names and ports at which the agent has got the certificate, each as `name:port` or
-      `name:port/protocol`. The server may monitor the names that the certificate covers.
+      `name:port/protocol`. Names that only reach the default site of other names are left out. The server may monitor
+      the names that the certificate covers.
     - `old_clients`: up to 100 certificates of other ACME clients on the host that share a name with this certificate.
       Discovery lists their CT log entries as replaced. Earlier releases omit and ignore the field.
     """

@@ -22,6 +22,7 @@ from acme_manager.server.services.audit.wiring import build_audit_log
 from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -92,7 +93,11 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
     version_checker = VersionChecker(
-        deps=deps, revoked=revocation.revoked, reports=host_reports, fetches=activity.fetches, endpoints=ports.endpoints
+        deps=deps,
+        revoked=revocation.revoked,
+        reports=host_reports,
+        downloads=DownloadedCopies(deps, activity.fetches, host_reports),
+        endpoints=ports.endpoints,
     )
     orders = build_order_services(
         deps,

@@ -51,7 +51,7 @@ class DownloadedCopies:
         records = self._places.list_records(certificate)
         deployments = [build_place_deployment(record) for record in records if not record.is_unused]
         unused = {(record.key_copy.place, record.key_copy.serial) for record in records if record.is_unused}
-        callers = self._list_callers(certificate)
+        callers = self.list_callers(certificate)
         for fetch in callers:
             if fetch.is_manual and records:  # the places say more than the browsers' addresses
                 continue
@@ -71,7 +71,7 @@ class DownloadedCopies:
 
     def may_miss_scripts(self, certificate: Certificate) -> bool:
         """Return True if later callers may have displaced a script from a certificate's downloads."""
-        program_names = (fetch.program_name for fetch in self._list_callers(certificate))
+        program_names = (fetch.program_name for fetch in self.list_callers(certificate))
         return self.fetches.may_have_dropped_callers(certificate.id, program_names)
 
     async def mark_unused(self, certificate: Certificate, place: str, by: str) -> None:
@@ -88,7 +88,7 @@ class DownloadedCopies:
         places = format_truncated_name_list([f"'{entry.place}'" for entry in followed])
         raise NotFound(f"the certificate has no downloaded file in this location: use one of the locations {places}")
 
-    def _list_callers(self, certificate: Certificate) -> Sequence[CertificateFetch]:
+    def list_callers(self, certificate: Certificate) -> Sequence[CertificateFetch]:
         """Return the latest callers, other than agents and ACME clients."""
         return [
             fetch

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from operator import attrgetter
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.version import is_same_version
@@ -53,7 +52,7 @@ def build_endpoint_deployment(status: EndpointStatus, certificate: Certificate) 
         versions={
             normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
             for served in sorted(state.certificates, key=attrgetter("not_after"))
-            if served.managed == certificate.key or served.version_key in list_version_keys(certificate)
+            if served.is_version_of(certificate)
         },
         endpoint_key=status.endpoint.key,
     )

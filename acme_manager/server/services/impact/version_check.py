@@ -26,12 +26,15 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.check import check_version, read_leaf_names
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
-from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
+from acme_manager.server.services.deployments.downloads import DownloadedCopies
+from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.reports.verified_sites import select_used_names
 from acme_manager.server.services.impact.effects import get_outages
 from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
@@ -45,7 +48,7 @@ class VersionChecker:
     deps: NodeDeps
     revoked: RevokedSerials
     reports: HostReportRegistry
-    fetches: CertificateFetchLog
+    downloads: DownloadedCopies
     endpoints: MonitoredEndpoints
 
     def check(
@@ -155,16 +158,23 @@ class VersionChecker:
         )
 
     def _list_names_in_use(self, current: StoredCertificate, candidate: Candidate) -> set[str]:
-        """Return the names that holders may need. Only a monitored endpoint says which single name it needs."""
+        """Return the names that holders may need. Only agents and monitored endpoints say which names they need."""
         certificate = current.certificate
         requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
         hosts = self.reports.list_holdings(certificate)
         names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
+        stale_before = to_unix_milliseconds(self.deps.clock.now() - UNVERIFIED_AFTER)
+        for _, installed in hosts:
+            if names.issuperset(requested_names):
+                break
+            names |= select_used_names(installed, requested_names)
         needs_all_names_by_relation = {
-            Relation.HOST_HAS_CERTIFICATE: bool(hosts),
+            Relation.HOST_HAS_CERTIFICATE: any(
+                host.last_reported_at(installed) < stale_before for host, installed in hosts
+            ),
             Relation.ACME_CLIENT_HAS_CERTIFICATE: certificate.renewer is Renewer.CLIENT,
             Relation.API_CLIENT_HAS_CERTIFICATE: any(
-                not fetch.is_manual for fetch in self.fetches.latest_fetches(certificate.id)
+                not fetch.is_manual for fetch in self.downloads.list_callers(certificate)
             ),
             Relation.ENDPOINT_SERVES_CERTIFICATE: False,
             Relation.PERSON_HAS_CERTIFICATE: False,

@@ -124,8 +124,10 @@ def test_address_with_only_other_sites_is_listed_without_an_alarm(own, other, sk
         assert f"{SHOP} on port 443 of {address}" in gap.message
 
 
-async def verify(monkeypatch: pytest.MonkeyPatch, host: sites.HostSites, leaves_by_address) -> TlsProbeResult:
-    """Return the result for the wildcard on a host that serves one certificate at each address."""
+async def verify(
+    monkeypatch: pytest.MonkeyPatch, host: sites.HostSites, leaves_by_address, installed=WILDCARD
+) -> TlsProbeResult:
+    """Return the result for a certificate on a host that serves one certificate at each address."""
 
     async def fetch(target: ProbeTarget, _name: str):
         return leaves_by_address[target.host]
@@ -135,9 +137,9 @@ async def verify(monkeypatch: pytest.MonkeyPatch, host: sites.HostSites, leaves_
     monkeypatch.setattr(services, "has_been_reloaded", lambda _: False)
     monkeypatch.setattr(sampling, "fetch_served_certificate", fetch)
     prober = services.LocalServiceProber()
-    observations = await prober.probe_services(InstalledCertificateIndex({"ours": WILDCARD}, {}, NOW))
+    observations = await prober.probe_services(InstalledCertificateIndex({"ours": installed}, {}, NOW))
     return await combine_observations_into_result(
-        observations.get("ours", ()), WILDCARD, NOW, prober.gaps.get("ours", ())
+        observations.get("ours", ()), installed, NOW, prober.gaps.get("ours", ())
     )
 
 
@@ -234,3 +236,12 @@ async def test_advice_for_haproxy_mentions_names_that_are_only_for_http(monkeypa
     host = sites.HostSites({listener: sites.PortSites(has_tls=True, names={SHOP})})
     result = await verify(monkeypatch, host, {"::1": PLACEHOLDER})
     assert "move its rules to a frontend without TLS" in result.message
+
+
+@pytest.mark.parametrize(("server_name", "expected"), [(SHOP, [SHOP]), ("_", [SHOP, "www.example.test"])])
+async def test_name_that_only_reaches_another_site_is_no_verified_site(monkeypatch, server_name, expected) -> None:
+    leaf = named(SHOP, "www.example.test", issuer="CA")
+    monkeypatch.setattr(sites, "is_catch_all", lambda _: server_name == "_")
+    host = locate({server_name: [ANY_IPV4_ADDRESS]}, (ANY_IPV4_ADDRESS,), leaf)
+    result = await verify(monkeypatch, host, {"127.0.0.1": leaf}, leaf)
+    assert result.verified_sites == tuple(f"{name}:443" for name in expected)

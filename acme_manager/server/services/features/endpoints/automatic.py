@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping
 
 import structlog
 import trio
@@ -11,11 +12,15 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.endpoints.automatic import MonitoredName, build_name_key
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.endpoints.automatic import MonitoredName, VerifiedPort, build_name_key
+from acme_manager.domain.endpoints.automatic_rules import outlasts_site
 from acme_manager.domain.endpoints.state import EndpointState
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.server.services.features.endpoints.name_plan import NamePlan
 from acme_manager.server.services.features.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.features.endpoints.site_hosts import SiteHosts
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -47,6 +52,7 @@ class AutomaticEndpointUpdater:
         self._check_requested = check_requested
         self._site_hashes: dict[str, int] = {}  # by host key
         self._held_certificate_keys = set[str]()  # of the certificates that a host had at the last plan
+        self._gone_site_keys = set[str]()  # of the endpoints whose sites no host had at the last plan
         self._change_count = 0
         self._planned_inputs: object = None
         self._next_plan_at = -math.inf
@@ -54,11 +60,16 @@ class AutomaticEndpointUpdater:
         self.wakeup = WakeupEvent()
         self._reports.add_host_listener(self._on_report_changed)
         deps.state.certificates.add_listener(self._on_certificate_changed)
+        registry.states.add_listener(self._on_result_changed)
 
     @property
     def is_enabled(self) -> bool:
         """Whether the configuration asks for automatic endpoints, and all nodes know them."""
         return self._deps.settings.common.automatic_endpoints and self._registry.names.is_supported
+
+    def is_site_gone(self, endpoint_key: str) -> bool:
+        """Return True if no host has the site of an automatic endpoint any more. Only the leader knows."""
+        return endpoint_key in self._gone_site_keys
 
     async def update_endpoints(self) -> dict[str, int]:
         """Store what has changed since the last run. Raises the errors of storage."""
@@ -81,22 +92,26 @@ class AutomaticEndpointUpdater:
 
     async def _plan(self, stored: Mapping[str, MonitoredName]) -> dict[str, MonitoredName]:
         started_at = trio.current_time()
-        plan = NamePlan()
-        async for name in CooperativeIterator(stored.values()):
+        site_hosts = SiteHosts()
+        deployments = list[tuple[str, InstalledCertificate, str]]()  # with the enrolled name and the certificate key
+        async for host in CooperativeIterator(tuple(self._reports.all_reports().values())):
+            enrolled_name = self._token_users.get_enrolled_name(host)
+            site_hosts.add_host(host, enrolled_name)
+            async for installed in CooperativeIterator(host.report.certificates):
+                site_hosts.add_certificate(host, installed)
+                deployments.append((enrolled_name, installed, installed.build_certificate_key(host.owner)))
+        plan = NamePlan(site_hosts, can_store_hosts=self._deps.ring.get_data_format() >= formats.SITE_HOSTS)
+        async for name in CooperativeIterator(await self._end_deleted_sites(stored.values(), site_hosts)):
             plan.keep(name, await self._find_certificate(name))
-        hosts = (
-            (host, self._token_users.get_enrolled_name(host)) for host in tuple(self._reports.all_reports().values())
-        )
-        deployments = (
-            (host, host_name, installed) for host, host_name in hosts for installed in host.report.certificates
-        )
         held_certificate_keys = set[str]()
-        async for host, host_name, installed in CooperativeIterator(deployments):
-            certificate = self._deps.state.certificates.get(installed.build_certificate_key(host.owner))
+        async for enrolled_name, installed, certificate_key in CooperativeIterator(deployments):
+            certificate = self._deps.state.certificates.get(certificate_key)
             if certificate is not None:
-                plan.add_sites(host_name, installed, certificate)
+                plan.add_sites(enrolled_name, installed, certificate)
                 held_certificate_keys.add(certificate.key)
         plan.finish()
+        async for key in CooperativeIterator(tuple(plan.names)):
+            plan.assign_hosts(key)
         await self._recheck_removed_certificates(held_certificate_keys)
         if plan.over_limit and not self.over_limit_count:
             _log.warning(
@@ -108,6 +123,36 @@ class AutomaticEndpointUpdater:
         pause_seconds = min(_PAUSE_FACTOR * (trio.current_time() - started_at), _MAX_PAUSE_SECONDS)
         self._next_plan_at = trio.current_time() + pause_seconds
         return plan.names
+
+    async def _end_deleted_sites(self, names: Collection[MonitoredName], site_hosts: SiteHosts) -> list[MonitoredName]:
+        """Return the names without the ports whose sites are gone, unless their checks still show something."""
+        gone_keys = set[str]()
+        addresses_by_host = defaultdict[tuple[str, str], set[str]](set)
+        async for name in CooperativeIterator(names):
+            for verified in name.ports:
+                key = name.build_endpoint(verified).key
+                state = self._registry.states.get(key)
+                if site_hosts.is_gone(name, verified):
+                    gone_keys.add(key)
+                elif state is not None:
+                    addresses = (result.address for result in state.addresses if result.certificate is not None)
+                    addresses_by_host[name.owner, verified.host_name].update(addresses)
+        self._gone_site_keys = gone_keys
+
+        def is_kept(name: MonitoredName, verified: VerifiedPort) -> bool:
+            key = name.build_endpoint(verified).key
+            certificate = self._deps.state.certificates.get(name.certificate)
+            if key not in gone_keys or certificate is None:  # `NamePlan` follows a rename, a transfer or a deletion
+                return True
+            state = self._registry.states.get(key) or EndpointState()
+            return outlasts_site(name.name, state, certificate, addresses_by_host[name.owner, verified.host_name])
+
+        remaining = []
+        async for name in CooperativeIterator(names):
+            ports = tuple(verified for verified in name.ports if is_kept(name, verified))
+            if ports or name.removed_ports or name.confirmed_addresses:
+                remaining.append(replace(name, ports=ports))
+        return remaining
 
     async def _recheck_removed_certificates(self, held_certificate_keys: set[str]) -> None:
         """Request checks for each certificate that has left its last host: only endpoints can now show a use."""
@@ -164,18 +209,25 @@ class AutomaticEndpointUpdater:
         if host is None:
             return
         results = {}  # by certificate key
+        verified_keys = []
         for installed in host.report.certificates:
-            is_served = installed.served is not None and installed.served.ok
-            if installed.verified_sites or is_served:
-                result = (installed.verified_sites, installed.check, is_served, installed.lacks_chain)
-                results[installed.build_certificate_key(host.owner)] = result
-        self._site_hashes[host_key] = hash((host.senders, len(host.report.certificates), *results.items()))
+            certificate_key = installed.build_certificate_key(host.owner)
+            served = installed.served
+            probe = None if served is None else (served.ok, served.faults, installed.lacks_chain)
+            results[certificate_key] = (installed.verified_sites, installed.check, probe, bool(installed.unseen))
+            if installed.verified_sites or (served is not None and served.ok):
+                verified_keys.append(certificate_key)
+        self._site_hashes[host_key] = hash((host.senders, *results.items()))
         if self._site_hashes[host_key] == previous_hash:
             return
         self._request_run()
-        for certificate_key in results:
+        for certificate_key in verified_keys:
             if self._rechecks.note_verification(certificate_key):
                 self._check_requested.notify()
+
+    def _on_result_changed(self, endpoint_key: str) -> None:
+        if self.is_site_gone(endpoint_key):
+            self._request_run()
 
     def _on_certificate_changed(self, key: str) -> None:
         if self._registry.has_automatic_endpoints(key):

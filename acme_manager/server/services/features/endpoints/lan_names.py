@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.certificates.names import collect_certificate_names, is_single_dns_name
 from acme_manager.domain.endpoints.address_policy import is_lan_address
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS, MonitoredName, build_name_key
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, MonitoredEndpoint
@@ -22,7 +22,6 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.features.endpoints.automatic import AutomaticEndpointUpdater
 from acme_manager.server.services.features.endpoints.checker import EndpointChecker
 from acme_manager.server.services.features.endpoints.confirmation import AddressConfirmations
-from acme_manager.server.services.features.endpoints.name_plan import is_single_dns_name
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.features.endpoints.store import EndpointStore
 from acme_manager.server.services.features.endpoints.validation import parse_confirmed_addresses

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.target import STARTTLS_PROTOCOL_BY_PORT, ProbeTarget, parse_probe_target
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.names import IdentifierType, collect_certificate_names, parse_identifier
+from acme_manager.domain.certificates.names import collect_certificate_names, is_single_dns_name
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.endpoints.automatic import MonitoredName, VerifiedPort, build_name_key
 from acme_manager.domain.hosts.host_report import InstalledCertificate
@@ -21,12 +21,16 @@ from acme_manager.domain.limits.sizes import (
     MAX_ENDPOINTS,
     MAX_ENDPOINTS_PER_OWNER,
 )
+from acme_manager.server.services.features.endpoints.site_hosts import SiteHosts
+from acme_manager.server.services.hosts.reports.verified_sites import parse_verified_sites
 
 
 class NamePlan:
     """Call `keep` for every stored name, then `add_sites` for every reported certificate, and then `finish`."""
 
-    def __init__(self) -> None:
+    def __init__(self, site_hosts: SiteHosts, *, can_store_hosts: bool) -> None:
+        self._site_hosts = site_hosts
+        self._can_store_hosts = can_store_hosts
         self.names: dict[str, MonitoredName] = {}  # by key
         self.over_limit = set[tuple[str, int]]()  # the key and port of each verified site that gets no endpoint
         self._total = 0
@@ -81,6 +85,24 @@ class NamePlan:
             if ended.removed_ports:
                 self.names[key] = MonitoredName(owner=ended.owner, name=ended.name, removed_ports=ended.removed_ports)
 
+    def assign_hosts(self, key: str) -> None:
+        """After `finish`, let each port of a name follow its site to the host that has the site now."""
+        name = self.names[key]
+        self.names[key] = replace(name, ports=tuple(self._assign_host(name, verified) for verified in name.ports))
+
+    def _assign_host(self, name: MonitoredName, verified: VerifiedPort) -> VerifiedPort:
+        host = self._site_hosts.find_host(name, verified)
+        if not host:
+            return verified
+        counted_host = verified.reported_by
+        enrolled_name = self._site_hosts.get_enrolled_name(name.owner, host)
+        if self._count_by_host[name.owner, enrolled_name] < MAX_AUTOMATIC_ENDPOINTS_PER_HOST:
+            self._count_by_host[name.owner, counted_host] -= 1
+            self._count_by_host[name.owner, enrolled_name] += 1
+            counted_host = enrolled_name
+        needs_host = self._can_store_hosts and host != counted_host
+        return replace(verified, reported_by=counted_host, host=host if needs_host else "")
+
     def _covers(self, certificate: Certificate, name: str) -> bool:
         if certificate.key not in self._names_by_certificate:
             names = collect_certificate_names(certificate.domain, certificate.san)
@@ -101,15 +123,6 @@ class NamePlan:
         self._total += 1
 
 
-def is_single_dns_name(text: str) -> bool:
-    """Return True for a DNS name in its normal spelling, and False for a wildcard, an address or anything else."""
-    try:
-        identifier = parse_identifier(text)
-    except InvalidRequest:
-        return False
-    return identifier.type is IdentifierType.DNS and not identifier.wildcard and identifier.value == text
-
-
 def _merge_names(preferred: MonitoredName, other: MonitoredName) -> MonitoredName:
     removed_ports = tuple(sorted({*preferred.removed_ports, *other.removed_ports}))
     by_port = {verified.port: verified for verified in (*other.ports, *preferred.ports)}
@@ -119,9 +132,7 @@ def _merge_names(preferred: MonitoredName, other: MonitoredName) -> MonitoredNam
 
 def _iter_verified_sites(installed: InstalledCertificate, certificate: Certificate) -> Iterator[ProbeTarget]:
     """Yield the reported sites. An earlier agent reports only a port, which stands for all names of the certificate."""
-    for text in installed.verified_sites:
-        with suppress(InvalidRequest):  # a later agent may know further protocols
-            yield parse_probe_target(text)
+    yield from parse_verified_sites(installed)
     if installed.verified_sites or installed.served is None or not installed.served.ok:
         return
     with suppress(InvalidRequest):  # a cloud destination has no address

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import structlog
@@ -31,14 +31,18 @@ from acme_manager.domain.discovery.discovered import (
     extract_discovery_fields,
     extract_display_names,
 )
-from acme_manager.domain.endpoints.automatic_rules import record_automatic_check, select_automatic_problems
+from acme_manager.domain.endpoints.automatic_rules import (
+    has_foreign_problem,
+    record_automatic_check,
+    select_automatic_problems,
+)
 from acme_manager.domain.endpoints.certificate_rules import (
     ServedChain,
     build_missing_certificate_problem,
     find_certificate_problems,
     has_current_serial,
 )
-from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
 from acme_manager.domain.endpoints.state import (
     AddressResult,
@@ -79,6 +83,7 @@ class EndpointCheckRecorder:
         certificates: CertificateStore,
         reports: HostReportRegistry,
     ) -> None:
+        self.is_site_gone: Callable[[str], bool] = lambda _endpoint_key: False  # set by the wiring
         self._deps = deps
         self._registry = registry
         self._trust = trust
@@ -133,6 +138,7 @@ class EndpointCheckRecorder:
             int(self._deps.clock.now().timestamp()),
             resolution_error=report.error,
         )
+        state = self._discard_problems_of_deleted_site(endpoint, state)
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         codes = {problem.code for problem in state.problems}
         if codes != {problem.code for problem in previous.problems} or state.validated_in != previous.validated_in:
@@ -143,6 +149,15 @@ class EndpointCheckRecorder:
         self._confirm_downloads(endpoint, state)
         if results:
             await self._submit_to_discovery(endpoint, {pem: address_by_chain[pem] for pem in results})
+
+    def _discard_problems_of_deleted_site(self, endpoint: MonitoredEndpoint, state: EndpointState) -> EndpointState:
+        """Return a state that ends the endpoint of a deleted site, so that no alert precedes that end."""
+        if not (isinstance(endpoint, AutomaticEndpoint) and self.is_site_gone(endpoint.key)):
+            return state
+        certificate = self._deps.state.certificates.get(endpoint.source_certificate)
+        if certificate is None or not has_foreign_problem(state, certificate):
+            return state
+        return replace(state, problems=(), validated_in=None)
 
     def _confirm_downloads(self, endpoint: MonitoredEndpoint, state: EndpointState) -> None:
         """End the reminders for an endpoint's downloads if all of its addresses serve the current version."""

@@ -57,6 +57,7 @@ def build_endpoint_services(
     checker = EndpointChecker(deps, registry, recorder, budget, rechecks, discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     automatic = AutomaticEndpointUpdater(deps, registry, reports, token_users, rechecks, checker.wakeup)
+    recorder.is_site_gone = automatic.is_site_gone
     confirmations = AddressConfirmations(deps, registry, checker)
     deps.context.registry.register(EndpointMetrics(registry, automatic))
     tasks.on_leader.add_periodic_worker(
