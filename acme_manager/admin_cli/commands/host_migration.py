@@ -29,6 +29,7 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
 from acme_manager.admin_cli.waiting import poll
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
 _WAIT_TIMEOUT_SECONDS = 3600
 _MIGRATION_ID = re.compile(r"[0-9a-f]{32}")
@@ -44,6 +45,7 @@ class _Choices(NamedTuple):
     skip: Sequence[str] = ()
     drop: Sequence[str] = ()
     drop_missing: bool = False
+    issuer: str = ""
 
 
 def read_given_names(names: Sequence[str], file_name: str | None) -> list[str]:
@@ -100,6 +102,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
 @list_option("--skip", "skip", metavar="NAME", help="Leave the certificate with this name unchanged.")
 @list_option("--drop", "drop", metavar="NAME", help="Leave out this name, which is retired or has moved.")
 @click.option("--drop-missing", is_flag=True, help="Leave out all names that are missing from DNS.")
+@click.option("--issuer", metavar="ISSUER", help="Order the new certificates of a sync from this issuer.")
 @click.option("--no-wait", is_flag=True, help="Don't wait for the host's results.")
 @confirmation_options
 @click.pass_obj
@@ -156,7 +159,9 @@ def _find_migration(client: ApiClient, reference: str) -> JsonObject:
     migration_id = reference
     if not _MIGRATION_ID.fullmatch(reference):
         of_host = [migration for migration in client.get_all("/migrations") if migration["host"] == reference]
-        candidates = [migration for migration in of_host if migration["state"] == "proposed"] or of_host
+        proposed = [migration for migration in of_host if migration["state"] == "proposed"]
+        confirmed = [migration for migration in of_host if migration["state"] == "confirmed"]
+        candidates = proposed or confirmed or of_host
         if len(candidates) != 1:
             raise CliError(
                 f"the host '{reference}' has {format_count(len(candidates), 'proposal')}",
@@ -169,6 +174,8 @@ def _find_migration(client: ApiClient, reference: str) -> JsonObject:
 
 def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choices, *, yes: bool, wait: bool) -> None:
     client = session.admin_client
+    is_sync = migration.get("is_sync", False)  # a server of 0.5.0 sends no such field
+    restart_advice = f"run '{SYNC_COMMAND}' on the host" if is_sync else "run 'acme-manager host add'"
     migration = _wait_while(client, migration, "waiting_for_host", "the host's proposal")
     if migration["state"] == "proposed":
         body = _ask_for_decision(session, migration, choices, yes=yes)
@@ -176,20 +183,21 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
     elif any(choices) or session.is_dry_run:
         raise CliError(
             f"the selection can't be changed, because the migration is already {migration['state']}",
-            "For other certificates, create a new install command with 'acme-manager host add'.",
+            f"For other certificates, {restart_advice}.",
         )
     if wait:
         migration = _wait_while(client, migration, "confirmed", "the host's results")
     if migration["state"] == "declined":
-        raise CliError("the migration was declined", "To start again, run 'acme-manager host add'.")
+        raise CliError("the migration was declined", f"To start again, {restart_advice}.")
     if migration["state"] == "ended":
-        raise CliError(migration["end_reason"], "To start again, run 'acme-manager host add'.")
+        raise CliError(migration["end_reason"], f"To start again, {restart_advice}.")
     session.print_details(migration, _print_migration)
     issued_ids = [entry["certificate_id"] for entry in migration["certificates"] if entry["certificate_id"]]
     offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
     outcomes = {certificate["outcome"] for certificate in migration["certificates"] if certificate["selected"]}
     if wait and outcomes != {"migrated"}:
-        print_note("Fix the causes, and then run on the host: sudo acme-manager-client setup --retry")
+        retry_command = SYNC_COMMAND if is_sync else "sudo acme-manager-client setup --retry"
+        print_note(f"Fix the causes, and then run on the host: {retry_command}")
         raise click.exceptions.Exit(ExitCode.FAILED)
 
 
@@ -217,6 +225,8 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
     if unknown_names:
         raise InvalidInput(f"{min(unknown_names)} can't be dropped", "Drop only proposed names.")
     print_note("\n".join(_describe_proposal(migration, keys)))
+    if choices.issuer not in {"", migration["issuer"]}:
+        print_note(f"New certificates will come from '{choices.issuer}' instead, and the host gets no existing key.")
     if can_prompt() and not (yes or any(choices) or session.is_dry_run):
         keys, dropped = _ask_about_exceptions(certificates)
     selected = [
@@ -232,13 +242,15 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         )
     if not yes:
         print_note(f"To leave out a certificate: {format_command('host', 'confirm', migration['id'])} --skip NAME")
+    verb = "Confirm" if migration.get("is_sync") else "Migrate"
     confirm_action(
         session,
-        f"Migrate {format_count(len(selected), 'certificate')} of {migration['host']}",
+        f"{verb} {format_count(len(selected), 'certificate')} of {migration['host']}",
         yes=yes,
         objects=[", ".join(name for name in certificate["names"] if name not in dropped) for certificate in selected],
     )
-    return {"keys": [certificate["key"] for certificate in selected], "drop_names": sorted(dropped)}
+    body: JsonObject = {"keys": [certificate["key"] for certificate in selected], "drop_names": sorted(dropped)}
+    return {**body, "issuer": choices.issuer} if choices.issuer else body  # a server of 0.5.0 refuses the field
 
 
 def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str], set[str]]:
@@ -276,6 +288,9 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
         mark = "x" if certificate["key"] in selected_keys else " "
         lines.append(f"[{mark}] {', '.join(certificate['names'])}")
         details = [
+            ("Changes the certificate", certificate.get("changes") and format_id(certificate["changes"])),
+            ("Adds", ", ".join(certificate.get("added_names", ()))),
+            ("Drops", ", ".join(certificate.get("dropped_names", ()))),
             ("Key type", certificate["key_type"]),
             ("Challenge", certificate["challenge"]),
             ("Used by", ", ".join(certificate["used_by"])),
@@ -287,7 +302,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
             *(("If selected", stop) for stop in certificate["stops"]),
         ]
         lines += [f"      {label}: {value}" for label, value in details if value]
-    lines.append(f"Command created by: {migration['created_by']}")
+    lines.append(f"{'Sent with' if migration.get('is_sync') else 'Command created by'}: {migration['created_by']}")
     if migration["searched"]:
         lines.append(f"Searched for other users of the files: {', '.join(migration['searched'])}")
     lines += [f"Note from the host: {note}" for note in migration["notes"]]

@@ -237,6 +237,11 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.propose": AuditActionDescription(
         "Proposed the certificates of a host", "name of the host", "the migration's ID, the issuer and the names"
     ),
+    "host.sync": AuditActionDescription(
+        "Requested certificate changes for the sites of a host",
+        "name of the host",
+        "the migration's ID, the issuer, the names, and the UIDs of removed certificates",
+    ),
     "host.confirm": AuditActionDescription(
         "Confirmed the migration of a host", "name of the host", "the migration's ID, the issuer and the names"
     ),

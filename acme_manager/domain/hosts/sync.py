@@ -15,6 +15,8 @@ from acme_manager.domain.hosts.migration import HostProposal
 
 SYNC_COMMAND = "sudo acme-manager-client sync"
 SYNC_API_PATH = "/sync"
+REMOVAL_KEY_PREFIX = "removed:"
+"""Precedes the UID of a removed certificate in the key with which the host reports the undo of the removal."""
 MAX_NAMES_PER_VERIFICATION = 250
 
 

@@ -75,6 +75,8 @@ MAX_AUTOMATIC_ENDPOINTS_PER_NAME = 10
 MAX_MEMBER_INSTALL_COMMANDS_PER_HOUR = 1000  # for each team; members create every command manually in the web UI
 MAX_MEMBER_PROPOSALS = 1000  # for each team: the stored host migrations from its members' install commands
 MAX_MEMBER_PROPOSAL_BYTES = 16 * 1024 * KIB  # of those proposals together
+MAX_SYNCS_PER_HOUR = 120  # for each host: the runs of `sync` that change something on the server
+MAX_STORED_SYNCS = 200  # for each host; a further sync replaces the oldest, which can then no longer be undone
 MAX_DELETED_CERTIFICATES_PER_TEAM = 10_000  # of a team with a certificate quota, or the following multiple if larger
 MAX_DELETED_CERTIFICATES_QUOTA_FACTOR = 100
 

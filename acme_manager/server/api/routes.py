@@ -42,7 +42,15 @@ from acme_manager.server.api.cluster import ring, system, workers
 from acme_manager.server.api.cluster import status as cluster_status
 from acme_manager.server.api.endpoints import agent_checks
 from acme_manager.server.api.endpoints import management as endpoint_management
-from acme_manager.server.api.hosts import agents, management, migrating_agents, migrations, name_verification, targets
+from acme_manager.server.api.hosts import (
+    agents,
+    management,
+    migrating_agents,
+    migrations,
+    name_verification,
+    syncing_agents,
+    targets,
+)
 from acme_manager.server.api.private_ca import administration, crls
 
 API_BLUEPRINTS = (
@@ -79,6 +87,7 @@ API_BLUEPRINTS = (
     agents.invitation_routes,
     migrating_agents.routes,
     name_verification.routes,
+    syncing_agents.routes,
     issuers.routes,
     issuer_settings.routes,
     crls.routes,

@@ -66,6 +66,8 @@ from acme_manager.server.services.features.search.wiring import SearchServices, 
 from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.wiring import (
@@ -73,6 +75,7 @@ from acme_manager.server.services.hosts.wiring import (
     build_host_enrollment,
     build_host_indexes,
     build_host_services,
+    build_sync_permissions,
 )
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.model import Impact, ImpactAction
@@ -223,6 +226,8 @@ class _AdministrationServices:
 
     access: AccessServices
     enrollment: HostEnrollment
+    sync_permissions: SyncPermissions
+    name_verifier: NameVerifier
     host_access: HostAccessInspector
     deployments: DeploymentCollector
     downloads: DownloadedCopies
@@ -356,6 +361,10 @@ def make_services(
             administration.preflight,
             administration.impact.analyzer,
             tlsa,
+            moves=administration.moves,
+            endpoints=endpoints,
+            permissions=administration.sync_permissions,
+            name_verifier=administration.name_verifier,
         ),
     )
 
@@ -393,7 +402,8 @@ def _build_administration(
         analyze_revocations=analyze_revocations,
     )
     deps.tasks.add_subscriptions(approvals.subscribed)
-    enrollment = build_host_enrollment(deps, core, access)
+    sync_permissions = build_sync_permissions(deps, core, access)
+    enrollment = build_host_enrollment(deps, access, sync_permissions)
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
     deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
     impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, deployments)
@@ -423,6 +433,8 @@ def _build_administration(
     return _AdministrationServices(
         access=access,
         enrollment=enrollment,
+        sync_permissions=sync_permissions,
+        name_verifier=NameVerifier(deps, sync_permissions, core.certificates.authorization),
         host_access=host_access,
         deployments=deployments,
         downloads=downloads,
@@ -455,6 +467,8 @@ def _build_status(
         administration.access,
         inspector=administration.host_access,
         enrollment=administration.enrollment,
+        sync_permissions=administration.sync_permissions,
+        name_verifier=administration.name_verifier,
         discovery=features.discovery,
         evaluator=evaluator,
         indexes=host_indexes,

@@ -13,7 +13,7 @@ from acme_manager.server.services.features.migrations.record import Migration
 def explain_unselected(migration: Migration, proposed: ProposedCertificate) -> str:
     """Return the stored reasons, and why no challenge can validate the names with the present DNS credentials."""
     reasons = [proposed.unselected_reason]
-    if not migration.find_reusable(proposed.names, proposed.key_type):
+    if not (migration.find_reused(proposed) or migration.uses_permission):
         _, fix = predict_challenge(migration, proposed)
         reasons.append(fix)
     return "; ".join(filter(None, reasons))
@@ -22,7 +22,7 @@ def explain_unselected(migration: Migration, proposed: ProposedCertificate) -> s
 def predict_challenge(migration: Migration, proposed: ProposedCertificate) -> tuple[str, str]:
     """Return the challenge, and any fix that it needs. The server probes the names only after the confirmation."""
     services = current_services()
-    planned = migration.build_planned_certificate(proposed.names)
+    planned = services.features.migrations.planner.build_planned(migration, proposed)
     provider, responder = services.features.migrations.planner.resolve_challenges(planned)
     has_credentials = all(services.dns_solvers.can_validate(name, migration.owner) for name in proposed.names)
     fix = services.features.migrations.planner.explain_missing_dns_challenge(planned)

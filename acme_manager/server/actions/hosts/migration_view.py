@@ -30,6 +30,7 @@ _STATUS_LABELS = {
     SwitchOutcome.NOT_MIGRATED: "Not migrated",
     SwitchOutcome.UNDONE: "Undone",
 }
+_SYNC_STATUS_LABELS = _STATUS_LABELS | {SwitchOutcome.MIGRATED: "Deployed", SwitchOutcome.NOT_MIGRATED: "Not deployed"}
 
 
 class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +41,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `challenge`: how the CA would validate the names; empty after the decision, or if nothing is validated.
     - `obstacle`: why the certificate can't be selected.
     - `reuses`: the ID of the managed certificate whose existing key the host receives, unless names are dropped.
+    - `changes`: the ID of the host's certificate that gains `added_names` and loses `dropped_names`, after a `sync`.
     - `certificate_id`: the ID of the issued certificate.
     - `status`: `order` and `outcome` as a label. `detail` has the reason and the fix.
     """
@@ -56,6 +58,9 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     challenge: str
     obstacle: str
     reuses: str
+    changes: str = ""
+    added_names: tuple[str, ...] = ()
+    dropped_names: tuple[str, ...] = ()
     certificate_id: str = ""
     order: OrderState = OrderState.NOT_ORDERED
     outcome: SwitchOutcome | None = None
@@ -66,6 +71,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A host migration, which can be continued until `expires_at`.
 
+    - `is_sync`: true if an enrolled host has sent the proposal with `acme-manager-client sync`.
     - `source`: the address from which the proposal came.
     - `searched`: where the host has searched for other users of the current certificates' files.
     - `notes`: other changes that the host will make.
@@ -91,6 +97,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...]
     warnings: list[str]
     stop_command: str
+    is_sync: bool
 
 
 def describe_migration(migration: Migration) -> MigrationResponse:
@@ -110,7 +117,10 @@ def describe_migration(migration: Migration) -> MigrationResponse:
             f"The host receives the existing key of {shorten_id(reused.key)}, unless the site has another key type."
             for reused in migration.reusable
         ]
-    certificates = [_describe_certificate(migration, proposed, state) for proposed in migration.proposal.certificates]
+    certificates = [
+        _add_name_changes(migration, proposed, _describe_certificate(migration, proposed, state))
+        for proposed in migration.proposal.certificates
+    ]
     return MigrationResponse(
         id=migration.id,
         state=state,
@@ -129,6 +139,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         notes=migration.proposal.notes,
         warnings=warnings,
         stop_command=STOP_OLD_CLIENT_COMMAND if any(map(_keeps_old_client, certificates)) else "",
+        is_sync=migration.sync is not None,
     )
 
 
@@ -137,11 +148,25 @@ def _keeps_old_client(certificate: MigrationCertificateResponse) -> bool:
     return certificate.outcome is SwitchOutcome.MIGRATED and bool(certificate.old_client) and not certificate.stops
 
 
+def _add_name_changes(
+    migration: Migration, proposed: ProposedCertificate, response: MigrationCertificateResponse
+) -> MigrationCertificateResponse:
+    changed = migration.find_changed(proposed.changed_uid)
+    if changed is None:
+        return response
+    return replace(
+        response,
+        changes=changed.key,
+        added_names=tuple(name for name in response.names if name not in changed.names),
+        dropped_names=tuple(name for name in changed.names if name not in response.names),
+    )
+
+
 def _describe_certificate(
     migration: Migration, proposed: ProposedCertificate, state: MigrationState
 ) -> MigrationCertificateResponse:
     obstacle = current_services().features.migrations.planner.describe_obstacle(migration, proposed)
-    reused = migration.find_reusable(proposed.names, proposed.key_type)
+    reused = migration.find_reused(proposed)
     challenge = ""
     unselected_reason = proposed.unselected_reason
     if state is MigrationState.PROPOSED and not reused:
@@ -170,7 +195,7 @@ def _describe_certificate(
     if state in {MigrationState.ENDED, MigrationState.DECLINED} and selection.outcome is None:
         status = "Stopped"
     else:
-        status = _STATUS_LABELS[progress]
+        status = (_SYNC_STATUS_LABELS if migration.sync else _STATUS_LABELS)[progress]
     return replace(
         response,
         names=selection.names,

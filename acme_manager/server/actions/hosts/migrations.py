@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict, InvalidRequest, MissingScope, NotFound
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.token import Scope, hash_secret, secret_matches_hash
+from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.hosts.migration import HostProposal, MigrationState, SwitchResult
 from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
@@ -20,6 +20,7 @@ from acme_manager.server.actions.certificates.request_defaults import (
     can_choose_issuer_by_name,
     choose_issuer,
     complete_request,
+    complete_update,
 )
 from acme_manager.server.actions.hosts.enrollment import describe_creator
 from acme_manager.server.actions.hosts.management import revoke_tokens_and_remove_host
@@ -111,7 +112,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     migration = replace(
         migration, reusable=await services.features.migrations.planner.find_reusable(migration, given_names)
     )
-    request.audit_detail = _describe_for_audit(migration, given_names)
+    request.audit_detail = describe_for_audit(migration, given_names)
     await services.features.migrations.store.create_command(migration)
     return MigrationCommand(migration=migration, code=code, command=command)
 
@@ -146,7 +147,8 @@ async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Seq
     return issuer
 
 
-def _describe_for_audit(migration: Migration, name_lists: Collection[Sequence[str]]) -> str:
+def describe_for_audit(migration: Migration, name_lists: Collection[Sequence[str]]) -> str:
+    """Return the detail of an audit entry about these certificates of a migration."""
     return "; ".join([f"migration {migration.id}", f"issuer {migration.issuer}", *map(",".join, name_lists)])
 
 
@@ -180,7 +182,7 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
             token_id=host.token.id if host.token else "",
             expires_at=services.clock.now() + PROPOSAL_LIFETIME,
         )
-        request.audit_detail = _describe_for_audit(migration, [proposed.names for proposed in proposal.certificates])
+        request.audit_detail = describe_for_audit(migration, [proposed.names for proposed in proposal.certificates])
         invitation = await services.access.invitations.get_invitation(migration_id)
         _require_extensible_token(migration, host)
         migration = await services.features.migrations.planner.examine_proposal(migration)
@@ -197,11 +199,11 @@ def _require_same_proposal(migration: Migration, secret: str, proposal: HostProp
             f"a new install command. To stop that host, run 'acme-manager host decline {migration.id}'. "
             f"{LEAKED_INSTALL_COMMAND_ADVICE}"
         )
-    if _remove_reasons(proposal) != _remove_reasons(migration.proposal):
+    if remove_reasons(proposal) != remove_reasons(migration.proposal):
         raise Conflict("a submitted proposal can't be changed: create a new install command")
 
 
-def _remove_reasons(proposal: HostProposal) -> HostProposal:
+def remove_reasons(proposal: HostProposal) -> HostProposal:
     """Return a proposal without the fields that the server's examination changes."""
     certificates = (attrs.evolve(proposed, unselected_reason="", current_ca=None) for proposed in proposal.certificates)
     return attrs.evolve(proposal, certificates=tuple(certificates))
@@ -230,7 +232,7 @@ async def start_orders(migration_id: str, keys: Collection[str]) -> Migration:
     migrations = current_services().features.migrations
     async with migrations.store.lock(migration_id) as stored:
         failed = [selection for selection in stored.selections if selection.key in keys and selection.error]
-        if failed:
+        if failed and not stored.uses_permission:
             await migrations.store.save(await _choose_challenges(stored, failed))
     return await migrations.orders.start(migration_id, keys)
 
@@ -240,6 +242,8 @@ async def _choose_challenges(migration: Migration, selections: Sequence[Selectio
     caller = services.features.migrations.rights.get_caller(migration)
 
     async def choose_challenge(selection: Selection) -> Selection:
+        if selection.changed_uid:
+            return await _choose_challenge_of_change(migration, selection, caller)
         params = migration.build_request(selection)
         reused = services.features.migrations.rights.find_certificate(migration, selection)
         if reused is None:
@@ -251,6 +255,17 @@ async def _choose_challenges(migration: Migration, selections: Sequence[Selectio
 
     completed = await map_concurrently(choose_challenge, selections, max_concurrency=_MAX_CONCURRENT_PLANS)
     return migration.with_selections(completed)
+
+
+async def _choose_challenge_of_change(migration: Migration, selection: Selection, caller: Token) -> Selection:
+    migrations = current_services().features.migrations
+    current = migrations.rights.find_issued(migration, selection)
+    if current is None:  # the order reports the error
+        return selection
+    params = migration.build_update(replace(selection, dns_challenge=""), current, selection.names)
+    params, _ = await complete_update(Viewer.from_token(caller), caller, params, current)
+    route_names = await migrations.planner.list_route_names(caller, params)
+    return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
 
 
 async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:
@@ -299,9 +314,12 @@ async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
 
 
 async def confirm_migration(
-    viewer: Viewer, migration_id: str, keys: Sequence[str], dropped_names: Collection[str]
+    viewer: Viewer, migration_id: str, keys: Sequence[str], dropped_names: Collection[str], issuer: str = ""
 ) -> Migration:
-    """As the leader, confirm proposed certificates. Raises AccessDenied, NotFound, Conflict, InvalidRequest."""
+    """As the leader, confirm proposed certificates. Raises AccessDenied, NotFound, Conflict, InvalidRequest.
+
+    With another `issuer`, the host gets no existing certificate, because the person has not seen that issuer's.
+    """
     services = current_services()
     await _authorize_decision(viewer, migration_id)
     await services.certificates.actions.wait_until_all_current()
@@ -310,11 +328,16 @@ async def confirm_migration(
             raise Conflict("there is no proposal yet: run the install command on the host first")
         if stored.state is not MigrationState.PROPOSED:
             decision = "declined" if stored.is_declined else "confirmed"
-            raise Conflict(f"the proposal is already {decision}: for other certificates, create a new install command")
+            raise Conflict(f"the proposal is already {decision}: for other certificates, {stored.restart_advice}")
         services.features.migrations.rights.require_unrevoked_host(stored)
-        migration = services.features.migrations.planner.select(stored, keys, dropped_names)
+        migration = stored
+        if issuer not in {"", stored.issuer}:
+            if not stored.sync:
+                raise InvalidRequest("an install command has a fixed issuer: create a new install command", "issuer")
+            migration = replace(stored, issuer=await _require_issuer(viewer, stored.owner, issuer, ()), reusable=())
+        migration = services.features.migrations.planner.select(migration, keys, dropped_names)
         name_lists = [selection.names for selection in migration.selections]
-        current_request().audit_detail = _describe_for_audit(migration, name_lists)
+        current_request().audit_detail = describe_for_audit(migration, name_lists)
         migration = await _complete_confirmation(migration, describe_creator(viewer))
         await services.features.migrations.planner.require_missing_names_dropped(migration)
         return await services.features.migrations.store.save(migration)
@@ -326,7 +349,7 @@ async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:
     request = current_request()
     await _authorize_decision(viewer, migration_id)
     async with services.features.migrations.store.lock(migration_id) as stored:
-        request.audit_detail = _describe_for_audit(stored, ())
+        request.audit_detail = describe_for_audit(stored, ())
         declined = replace(stored, is_declined=True)
         if stored.host:
             return await services.features.migrations.store.save(declined)

@@ -15,7 +15,6 @@ from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.hosts.migration import (
     MAX_MIGRATION_WAIT_SECONDS,
-    MIN_MIGRATION_SECRET_CHARACTERS,
     MigrationCredentials,
     MigrationOrderParams,
     MigrationResultParams,
@@ -50,6 +49,7 @@ from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.rights import require_confirmer
 from acme_manager.server.services.features.migrations.store import UNKNOWN_MIGRATION_MESSAGE
+from acme_manager.server.services.features.migrations.validation import validate_migration_secret
 from acme_manager.server.services.hosts.access.enrollment import build_host_token_purpose
 
 routes = Blueprint("migrating_agents", __name__, url_prefix="/api/v1/invitation/migration")
@@ -78,14 +78,15 @@ async def propose_host_certificates() -> Response:
     if params.proposal is None:
         current_request().skip_audit_as_unchanged()
         examined = await examine_draft(migration, params.draft)
-        return json_response(replace(_build_status(examined), certificates=(), warnings=()))
+        return json_response(replace(build_migration_status(examined), certificates=(), warnings=()))
     validate_host_name(params.host)
     validate_machine_id(params.machine_id)
     _attribute_request_to_host(replace(migration, host=params.host))
-    if len(params.secret) < MIN_MIGRATION_SECRET_CHARACTERS:
-        raise InvalidRequest(f"'secret' needs at least {MIN_MIGRATION_SECRET_CHARACTERS} random characters", "secret")
+    validate_migration_secret(params.secret)
     host = await identify_enrolling_host(params.host, params.machine_id, token)
-    return json_response(_build_status(await submit_proposal(migration_id, host, params.secret, params.proposal)))
+    return json_response(
+        build_migration_status(await submit_proposal(migration_id, host, params.secret, params.proposal))
+    )
 
 
 @routes.post("/status")
@@ -104,7 +105,7 @@ async def wait_for_host_migration() -> Response:
     started_at = trio.current_time()
     migration = await current_services().features.migrations.orders.wait_for_progress(params.id, params.wait)
     current_request().long_poll_seconds = trio.current_time() - started_at
-    return json_response(_build_status(migration))
+    return json_response(build_migration_status(migration))
 
 
 @routes.post("/orders")
@@ -120,7 +121,7 @@ async def order_host_certificates() -> Response:
     params = await read_json_body(MigrationOrderParams)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(migration.get_selection(key).names[0] for key in params.keys)
-    return json_response(_build_status(await start_orders(params.id, params.keys)))
+    return json_response(build_migration_status(await start_orders(params.id, params.keys)))
 
 
 @routes.post("/token")
@@ -141,7 +142,7 @@ async def grant_host_certificates() -> Response:
     token, bearer = await migrations.grants.grant_issued(migration.id, host)
     is_new = bool(bearer) and token.id != migration.token_id
     audit_host_token(current_token, token, require_confirmer(migration) if is_new else None)
-    return json_response(replace(_build_status(migration), token=bearer))
+    return json_response(replace(build_migration_status(migration), token=bearer))
 
 
 @routes.post("/results")
@@ -153,13 +154,21 @@ async def report_host_migration() -> Response:
 
     The host loses its access to a certificate that is `not_migrated` or `undone`. If the migration has ordered that
     certificate, and nothing else uses it, the certificate is deleted without a revocation.
+
+    After a sync, `undone` gives a changed certificate its previous names, and the selection is `ordering` meanwhile.
+    With the key `removed:UID`, `undone` restores a removed certificate. `warnings` has what could not be undone.
     """
     params = await read_json_body(MigrationResultParams)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(
-        f"{migration.get_selection(result.key).names[0]}: {result.outcome}" for result in params.results
+        f"{_describe_key(migration, result.key)}: {result.outcome}" for result in params.results
     )
-    return json_response(_build_status(await record_host_results(params.id, params.results)))
+    return json_response(build_migration_status(await record_host_results(params.id, params.results)))
+
+
+def _describe_key(migration: Migration, key: str) -> str:
+    """Return the key of a removal, or the primary name of a selection. Raises InvalidRequest."""
+    return key if any(removal.key == key for removal in migration.removals) else migration.get_selection(key).names[0]
 
 
 async def _authenticate_host(credentials: MigrationCredentials) -> Migration:
@@ -177,13 +186,14 @@ async def _authenticate_host(credentials: MigrationCredentials) -> Migration:
 
 def _attribute_request_to_host(migration: Migration) -> None:
     request = current_request()
-    request.actor = ENROLLMENT_ACTOR
+    request.actor = migration.creator.actor if migration.sync else ENROLLMENT_ACTOR
     request.purpose = build_host_token_purpose(migration.host)
     request.owner = migration.owner
     request.set_audit_subject(migration.audit_subject)
 
 
-def _build_status(migration: Migration) -> MigrationStatus:
+def build_migration_status(migration: Migration) -> MigrationStatus:
+    """Return a migration as its host sees it."""
     reasons = {proposed.key: explain_unselected(migration, proposed) for proposed in migration.proposal.certificates}
     return MigrationStatus(
         id=migration.id,

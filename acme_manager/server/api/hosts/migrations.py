@@ -36,10 +36,14 @@ routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 
 @attrs.frozen(kw_only=True)
 class MigrationConfirmationParams:
-    """The `keys` of the certificates to migrate, and the names to leave out, such as those missing from DNS."""
+    """The `keys` of the certificates to migrate, and the names to leave out, such as those missing from DNS.
+
+    `issuer` replaces the issuer of the new certificates that a host has proposed with `sync`.
+    """
 
     keys: tuple[str, ...] = ()
     drop_names: tuple[str, ...] = ()
+    issuer: str = ""
 
 
 class NewMigrationResponse(MigrationResponse, frozen=True, kw_only=True):
@@ -121,7 +125,8 @@ async def confirm_host_migration(id: str) -> Response:
     """
     viewer = Viewer.from_api_key(require_api_key())
     params = await read_json_body(MigrationConfirmationParams, strict=True)
-    return json_response(describe_migration(await confirm_migration(viewer, id, params.keys, params.drop_names)))
+    migration = await confirm_migration(viewer, id, params.keys, params.drop_names, params.issuer)
+    return json_response(describe_migration(migration))
 
 
 @routes.post("/<id>/decline")

@@ -252,10 +252,12 @@ def _build_field_parsers(params_class: type[attrs.AttrsInstance]) -> Mapping[str
 
 
 def _build_parser_for_type(type_hint: Any) -> FieldParser:
-    """Return the parser for a simple type, `Type | None` or `tuple[Params, ...]` (a list of objects)."""
+    """Return the parser for a simple type, `Params`, `Type | None` or `tuple[Params, ...]` (a list of objects)."""
     if type_hint in _SIMPLE_PARSERS:
         parse_simple = _SIMPLE_PARSERS[type_hint]
         return lambda value, _path: parse_simple(value)
+    if attrs.has(type_hint):
+        return functools.partial(_parse_nested_object, type_hint)
     inner_type = typing.get_args(type_hint)[0]
     if typing.get_origin(type_hint) is tuple:
         return functools.partial(_parse_object_list, inner_type)

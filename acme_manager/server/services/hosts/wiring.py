@@ -60,11 +60,15 @@ class HostServices:
     streams: AgentStreams
 
 
-def build_host_enrollment(deps: NodeDeps, core: CoreServices, access: AccessServices) -> HostEnrollment:
-    """Build the service that exchanges enrollment codes for tokens."""
-    sync_permissions = SyncPermissions(
+def build_sync_permissions(deps: NodeDeps, core: CoreServices, access: AccessServices) -> SyncPermissions:
+    """Build the service for the permissions of hosts."""
+    return SyncPermissions(
         deps=deps, identities=access.identities, reports=core.host_reports, token_users=core.token_users
     )
+
+
+def build_host_enrollment(deps: NodeDeps, access: AccessServices, sync_permissions: SyncPermissions) -> HostEnrollment:
+    """Build the service that exchanges enrollment codes for tokens."""
     return HostEnrollment(
         invitations=access.invitations,
         commands=access.install_commands,
@@ -89,6 +93,8 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     *,
     inspector: HostAccessInspector,
     enrollment: HostEnrollment,
+    sync_permissions: SyncPermissions,
+    name_verifier: NameVerifier,
     discovery: DiscoveryInventory,
     evaluator: HostEvaluator,
     indexes: HostIndexes,
@@ -120,8 +126,8 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         renames=renames,
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,
-        sync_permissions=enrollment.sync_permissions,
-        name_verifier=NameVerifier(deps, enrollment.sync_permissions, core.certificates.authorization),
+        sync_permissions=sync_permissions,
+        name_verifier=name_verifier,
         token_binder=core.host_token_binder,
         access=inspector,
         token_users=core.token_users,

@@ -8,6 +8,8 @@ from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
+from acme_manager.domain.hosts.migration import MigrationState
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
 from acme_manager.server.actions.hosts.migration_view import MigrationResponse, describe_migration
@@ -76,7 +78,7 @@ async def show_migration_page(viewer: Viewer, form: Form, error: BaseException |
 @show_migration_page.on_submit("host.confirm")
 async def submit_confirm_migration(viewer: Viewer, form: Form) -> Response:
     """Confirm the selected certificates."""
-    await confirm_migration(viewer, form["id"], form.get_values("keys"), form.get_values("drop_names"))
+    await confirm_migration(viewer, form["id"], form.get_values("keys"), form.get_values("drop_names"), form["issuer"])
     return redirect_to("host-migration", id=form["id"])
 
 
@@ -96,10 +98,12 @@ async def _render_migration(
         "hosts/migration.html",
         viewer,
         migration=described,
+        issuer_options=await _list_issuer_options(viewer, described),
         table=build_proposal_table(described.certificates),
         selected_keys=_list_selected_keys(described, form, is_submitted=error is not None),
         lan_certificates=await list_unconfirmed_certificates(viewer, issued_keys),
         standard_ports=STANDARD_PORTS,
+        sync_command=SYNC_COMMAND,
         form=form,
         command=command,
         unattended_command=make_command_unattended(command),
@@ -107,6 +111,17 @@ async def _render_migration(
         endpoint=current_server_endpoint(),
         failure=error,
     )
+
+
+async def _list_issuer_options(viewer: Viewer, migration: MigrationResponse) -> list[tuple[str, str]]:
+    """Return the issuers that the viewer can choose for the new certificates of a sync."""
+    has_new_certificate = not all(certificate.changes for certificate in migration.certificates)
+    is_open = migration.state is MigrationState.PROPOSED and viewer.can_manage_tokens(migration.owner)
+    if not (migration.is_sync and has_new_certificate and is_open):
+        return []
+    choices = await list_migration_choices(viewer, migration.owner)
+    names = dict.fromkeys([migration.issuer, *(issuer.name for issuer in choices.issuers)])
+    return [(name, name) for name in names]
 
 
 def _list_selected_keys(migration: MigrationResponse, form: Form, *, is_submitted: bool) -> Sequence[str]:

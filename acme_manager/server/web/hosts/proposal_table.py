@@ -77,6 +77,9 @@ def _list_cells(certificate: MigrationCertificateResponse) -> Sequence[_Fact]:
 
 def _list_notes(certificate: MigrationCertificateResponse) -> Sequence[_Fact]:
     notes = [
+        ("Changes the certificate", certificate.changes.partition("/")[2]),
+        ("Adds", ", ".join(certificate.added_names)),
+        ("Drops", ", ".join(certificate.dropped_names)),
         ("Missing from DNS", ", ".join(certificate.missing_names)),
         ("Receives the existing key", certificate.reuses.partition("/")[2]),
         ("Not selected by default", certificate.unselected_reason),

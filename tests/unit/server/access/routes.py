@@ -374,6 +374,17 @@ HOST_API = (
     ),
     Route("POST /api/v1/sync/challenge", Principal.HOST_TOKEN, json={}, changes=False),
     Route("POST /api/v1/sync/verification", Principal.HOST_TOKEN, json={"names": ["*.new.example"]}, changes=False),
+    Route("POST /api/v1/sync/examination", Principal.HOST_TOKEN, json={"removed_uids": ["{uid}"]}, changes=False),
+    Route(
+        "POST /api/v1/sync",
+        Principal.HOST_TOKEN,
+        json={
+            "id": "5" * 32,
+            "secret": "s" * 32,
+            "host": HOST_OF_SHOP["host"],
+            "proposal": {"certificates": [{"key": "new", "names": [DOMAIN]}]},
+        },
+    ),
     Route("GET /api/v1/targets", OVERSEERS),
     Route("GET /api/v1/targets/setup", OVERSEERS, query=OF_SHOP),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),

@@ -23,6 +23,7 @@ from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.removals import SyncRemovals
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.validation import clean_host_lines
@@ -44,6 +45,7 @@ class MigrationGrants:
     rights: MigrationRights
     orders: MigrationOrders
     legacy: LegacyGrants
+    removals: SyncRemovals
     enrollment: HostEnrollment
     tokens: Tokens
     deletion: DeletionService
@@ -56,7 +58,11 @@ class MigrationGrants:
         Raises AccessDenied, Conflict and storage errors.
         """
         async with self.store.lock(migration_id) as migration, self.tokens.track_change():
+            if migration.sync:
+                return await self._grant_to_syncing_host(migration, host), ""
             issued = self._find_authorized_certificates(migration)
+            if not issued:  # a token without certificates and patterns could read everything
+                raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
             known_token = self.deps.state.tokens.get(migration.token_id)
             sent_id = host.token.id if host.token else ""
             if known_token is not None and _is_created_by(migration, known_token):
@@ -70,16 +76,24 @@ class MigrationGrants:
                 return await self._create_token(migration, host, issued)
             return await self._extend_token(migration, host, issued), ""
 
+    async def _grant_to_syncing_host(self, migration: Migration, host: EnrollingHost) -> Token:
+        """Extend the token that has submitted a sync. That token already reads the changed certificates."""
+        token = self.rights.get_host(migration).token
+        if host.token is None or host.token.id != token.id:
+            raise _build_other_token_error(token)
+        if all(selection.changed_uid for selection in migration.selections):
+            return token
+        issued = self._find_authorized_certificates(migration)
+        return await self._extend_token(migration, attrs.evolve(host, token=token), issued)
+
     def _find_authorized_certificates(self, migration: Migration) -> dict[Selection, Certificate]:
         self.rights.get_caller(migration)
         issued = {}
         for selection in migration.selections:
             certificate = self.rights.find_certificate(migration, selection)
-            if certificate is not None and selection.order is OrderState.ISSUED:
+            if certificate is not None and selection.order is OrderState.ISSUED and not selection.changed_uid:
                 self.rights.authorize_key(migration, certificate)
                 issued[selection] = certificate
-        if not issued:  # a token without certificates and patterns could read everything
-            raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
         return issued
 
     async def _create_token(
@@ -118,12 +132,15 @@ class MigrationGrants:
             for selection, certificate in pending.items()
             if self.enrollment.needs_grant(host, certificate)
         }
-        await self.store.save(replace(self.legacy.add(migration, missing), token_id=host.token.id))
+        if not migration.sync:
+            await self.store.save(replace(self.legacy.add(migration, missing), token_id=host.token.id))
         grants_by_uid = _build_grants_by_uid(migration, pending)
         await self.tokens.add_further_grants(host.token.id, grants_by_uid)
         if not missing:
             return host.token
-        origins = (migration.creator.origin, require_confirmer(migration).origin)
+        origins = [] if migration.sync else [migration.creator.origin]
+        if not migration.uses_permission:
+            origins.append(require_confirmer(migration).origin)
         certificates = _list_distinct(missing.values())
         return await self.tokens.grant_certificates(host.token.id, certificates, *origins, grants_by_uid=grants_by_uid)
 
@@ -136,26 +153,51 @@ class MigrationGrants:
         """
         async with self.store.lock(migration_id) as stored:
             self.rights.require_unrevoked_host(stored)
-            reported = [self._apply_result(stored, result) for result in results]
+            removal_keys = {removal.key for removal in stored.removals}
+            reported = [self._apply_result(stored, result) for result in results if result.key not in removal_keys]
             migration = stored.with_selections(reported)
             abandoned = [
-                selection for selection in migration.selections if selection.is_abandoned and selection in reported
+                selection
+                for selection in migration.selections
+                if selection.is_abandoned and selection in reported and not selection.changed_uid
             ]
             if abandoned and migration.token_id:
                 migration = await self._withdraw_grants(migration, abandoned)
             for selection in abandoned:
                 await self._delete_unused_certificate(migration, selection)
+            if migration.sync:
+                return await self._undo_and_save_sync(migration, results), None
             token = self.deps.state.tokens.get(migration.token_id)
             is_in_use = not all(selection.is_abandoned for selection in migration.selections)
             if is_in_use or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
                 return await self.store.save(migration), None
             return await self.store.save(replace(migration, token_id="")), token
 
+    async def _undo_and_save_sync(self, migration: Migration, results: Sequence[SwitchResult]) -> Migration:
+        """Undo removals, store the migration, and start undoing changes.
+
+        A changed certificate that the host reports as `not_migrated` keeps its names, because sites may serve it.
+        """
+        undone_keys = {result.key for result in results if result.outcome == SwitchOutcome.UNDONE}
+        migration = replace(migration, warnings=()) if undone_keys else migration  # of an earlier attempt
+        migration = await self.removals.undo(migration, undone_keys)
+        undone_changes = [
+            replace(selection, order=OrderState.ORDERING, error="")
+            for selection in migration.selections
+            if selection.key in undone_keys and selection.changed_uid and selection.issued_uid
+        ]
+        migration = await self.store.save(migration.with_selections(undone_changes))
+        if undone_changes:
+            self.orders.start_undoing(migration, undone_changes)
+        return migration
+
     def _apply_result(self, migration: Migration, result: SwitchResult) -> Selection:
         if result.outcome not in set(SwitchOutcome):
             raise InvalidRequest(f"'outcome' must be one of {', '.join(SwitchOutcome)}", "results")
         selection = migration.get_selection(result.key)
-        self.orders.require_ended(migration, selection)
+        is_repeated_undo = selection.changed_uid and selection.outcome == result.outcome == SwitchOutcome.UNDONE
+        if not is_repeated_undo:
+            self.orders.require_ended(migration, selection)
         selection = replace(selection, outcome=SwitchOutcome(result.outcome), detail=clean_host_lines(result.detail))
         if not selection.is_abandoned and selection.order is not OrderState.ISSUED:
             raise InvalidRequest(f"the certificate '{result.key}' is not issued: report 'not_migrated'", "results")
@@ -233,7 +275,7 @@ def _build_grants_by_uid(
 
 def _is_created_by(migration: Migration, token: Token) -> bool:
     """Return True if the migration has created a token, and no person has replaced its secret."""
-    return token.origin.parent == f"{INSTALL_COMMAND_PARENT} {migration.id}"
+    return token.origin.parent == f"{INSTALL_COMMAND_PARENT} {migration.grant_id}"
 
 
 def _build_other_token_error(token: Token) -> Conflict:

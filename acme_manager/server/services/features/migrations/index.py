@@ -30,7 +30,10 @@ class MigrationSummary(msgspec.Struct, frozen=True, kw_only=True):
     is_from_member: bool  # a team member, and not an administrator, has created the install command
     proposal_bytes: int
     expires_at: datetime
-    is_closed: bool
+    is_closed: bool  # no person has anything to decide or to follow
+    grant_id: str
+    sync_token_id: str  # empty unless a host has created the migration with its own token
+    sync_created_at: datetime | None
 
     @classmethod
     def from_migration(cls, migration: Migration) -> MigrationSummary:
@@ -43,7 +46,10 @@ class MigrationSummary(msgspec.Struct, frozen=True, kw_only=True):
             is_from_member=TEAM_FIELD in migration.creator_fields,
             proposal_bytes=len(msgspec.json.encode(migration.proposal)),
             expires_at=migration.expires_at,
-            is_closed=migration.is_declined or migration.is_complete,
+            is_closed=migration.is_declined or migration.is_complete or migration.uses_permission,
+            grant_id=migration.grant_id,
+            sync_token_id=migration.token_id if migration.sync else "",
+            sync_created_at=migration.sync.created_at if migration.sync else None,
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -19,36 +19,38 @@ from acme_manager.common.errors import (
     Conflict,
     InvalidRequest,
     IssuanceFailed,
-    IssuanceTimedOut,
     IssuerUnavailable,
     MissingScope,
     OutcomeUnknown,
 )
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.alerts.runbook import select_steps
 from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
-from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.orders.causes import classify_issuance_error
-from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.http01.reachability import Http01Fault
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.features.migrations.attempts import finish_or_dismiss, require_no_dns_fault
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
+from acme_manager.server.services.features.migrations.name_changes import NameChanges
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.validation import clean_host_text
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.jobs import Job, JobRunner
+
+_SelectionJob = Callable[[Migration, Selection, Job[None]], Awaitable[None]]
 
 _MAX_WAIT_SECONDS = 5.0  # a leader that stops waits for its requests
 _MISSING_ROUTE_CAUSES = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED, Http01Fault.ROUTE_FAILS})
@@ -64,12 +66,14 @@ _MOVED_NAME_ADVICE = (
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class MigrationOrders:
-    """Requests certificates with the rights of the confirming person. Runs on the leader."""
+    """Orders with the rights of the confirming person, or of the host's permission. Runs on the leader."""
 
     store: MigrationStore
     rights: MigrationRights
     planner: MigrationPlanner
     changes: MigrationChangeFinder
+    sync_rules: SyncRules
+    name_changes: NameChanges
     jobs: JobRunner
     certificates: CertificateService
     authorization: CertificateAuthorizer
@@ -90,12 +94,20 @@ class MigrationOrders:
                 if selection.order not in {OrderState.ORDERING, OrderState.ISSUED}
             ]
             migration = await self.store.save(migration.with_selections(started))
-            confirmer = require_confirmer(migration)
-            with acting_for(AuditOrigin(actor=confirmer.actor, purpose=confirmer.actor_purpose)):
-                for selection in started:
-                    work = partial(self._order_and_save, migration, selection)
-                    self.jobs.start_or_join(_build_job_key(migration, selection), "migrate", work, quiet=True)
+            self._start_jobs(migration, started, self._order_and_save)
             return migration
+
+    def start_undoing(self, migration: Migration, selections: Sequence[Selection]) -> None:
+        """Start giving changed certificates their previous names. The selections are stored as `ordering`."""
+        self._start_jobs(migration, selections, self._undo_and_save)
+
+    def _start_jobs(self, migration: Migration, selections: Sequence[Selection], run: _SelectionJob) -> None:
+        confirmer = migration.confirmer
+        assert confirmer is not None
+        with acting_for(AuditOrigin(actor=confirmer.actor, purpose=confirmer.actor_purpose)):
+            for selection in selections:
+                work = partial(run, migration, selection)
+                self.jobs.start_or_join(_build_job_key(migration, selection), "migrate", work, quiet=True)
 
     async def wait_for_progress(self, migration_id: str, timeout_seconds: float) -> Migration:
         """Return a migration once it is decided and has no running order, or earlier. Raises NotFound."""
@@ -139,41 +151,65 @@ class MigrationOrders:
             raise
         except AcmeManagerError as error:
             state = OrderState.AWAITING_APPROVAL if isinstance(error, ApprovalPending) else OrderState.FAILED
-            result = replace(selection, order=state, error=_explain_failure(error, selection))
+            result = replace(selection, order=state, error=_explain_failure(error, migration, selection))
             self._audit_failure(migration, result)
         async with self.store.lock(migration.id) as current:
             await self.store.save(current.with_selections([result]))
+
+    async def _undo_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
+        warning = ""
+        try:
+            await self.name_changes.undo(migration, selection)
+        except OutcomeUnknown:  # the host repeats the undo
+            raise
+        except AcmeManagerError as error:
+            reason = _explain_failure(error, migration, selection)
+            warning = f"the certificate keeps the names {format_truncated_name_list(selection.names)}: {reason}"
+        async with self.store.lock(migration.id) as stored:
+            current = stored.with_selections([replace(selection, order=OrderState.NOT_ORDERED)])
+            await self.store.save(current.with_warning(warning) if warning else current)
 
     async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
         if selection.is_used_up:
             raise Conflict(
                 f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
-                "or its migration was undone: create a new install command"
+                f"or its migration was undone: {migration.restart_advice}"
             )
+        if selection.changed_uid:
+            return await self.name_changes.apply(migration, selection)
         obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
         if obstacle:  # the issuer may have been edited
             raise Conflict(obstacle)
         if selection.reused_uid:
             certificate = self.rights.find_certificate(migration, selection)
             if certificate is None or not self.planner.is_usable(certificate):
-                raise _build_changed_error(selection)
+                raise _build_changed_error(migration, selection)
+            self._authorize_order(migration, selection)
             self.rights.authorize_key(migration, certificate)
             return certificate
         planned = migration.build_planned_certificate(selection.names, selection.dns_challenge)
         missing_challenge = self.planner.explain_missing_dns_challenge(planned)
-        if missing_challenge:
+        if missing_challenge and not migration.uses_permission:  # a permission covers no wildcard
             raise InvalidRequest(missing_challenge)
         profile = await self.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
         params = attrs.evolve(migration.build_request(selection), profile=profile)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
-            await self._check_request(self.rights.get_caller(migration), params)
+            await self._check_request(self._authorize_order(migration, selection), params)
         if not self.rights.find_certificate(migration, selection):
-            await self._request(self.rights.get_caller(migration), params)
+            certificate_id = await self.certificates.begin_request(self._authorize_order(migration, selection), params)
+            await finish_or_dismiss(self.jobs, self.deletion, certificate_id)
         certificate = self.rights.find_certificate(migration, selection)
         if certificate is None:
-            raise _build_changed_error(selection)
+            raise _build_changed_error(migration, selection)
         return certificate
+
+    def _authorize_order(self, migration: Migration, selection: Selection) -> Token:
+        """Return the rights with which a new certificate is ordered. Raises AccessDenied, Conflict."""
+        caller = self.rights.get_caller(migration)
+        if migration.uses_permission:
+            self.sync_rules.require_covered_order(self.rights.get_host(migration), selection.names)
+        return caller
 
     async def _check_request(self, caller: Token, params: CertificateParams) -> None:
         """Raise the errors of a request that the server or the CA would refuse. Approvals are requested later."""
@@ -181,36 +217,19 @@ class MigrationOrders:
             raise MissingScope(Scope.CREATE)
         with suppress(ApprovalRequired):
             self.authorization.authorize_certificate(caller, self.certificates.validate_request_params(caller, params))
-            faults = await self.preflight.find_dns_faults(caller, params)
-            if faults.blockers:
-                raise InvalidRequest(_describe_check(faults.blockers[0]))
-
-    async def _request(self, caller: Token, params: CertificateParams) -> None:
-        """Order a certificate. A failed order is dismissed, because the host keeps its old certificate."""
-        certificate_id = await self.certificates.begin_request(caller, params)
-        timeout_error = IssuanceTimedOut("the CA has not finished the order in time: try again later")
-        try:
-            with raise_on_timeout(MAX_ATTEMPT_DURATION.total_seconds(), timeout_error):
-                return await self.jobs.wait_until_finished(certificate_id.key)
-        except OutcomeUnknown:
-            raise
-        except AcmeManagerError as error:
-            failure = error
-        with suppress(AcmeManagerError):  # the failed request then stays visible, and a person can dismiss it
-            await self.deletion.dismiss_failed_request(certificate_id)
-        raise failure
+            await require_no_dns_fault(self.preflight, caller, params)
 
     def _audit_failure(self, migration: Migration, selection: Selection) -> None:
         confirmer = require_confirmer(migration)
         self.audit.record_action(
             actor=confirmer.actor,
             purpose=confirmer.actor_purpose,
-            action="certificate.request",
+            action="certificate.update" if selection.changed_uid else "certificate.request",
             owner=migration.owner,
             subject=selection.certificate_id,
             status=HTTPStatus.CONFLICT.value,
             error=selection.error,
-            detail=f"for the migration of {migration.host}",
+            detail=f"for the {'sites' if migration.sync else 'migration'} of {migration.host}",
         )
 
 
@@ -218,25 +237,22 @@ def _build_job_key(migration: Migration, selection: Selection) -> str:
     return f"/migration/{migration.id}/{selection.key}"  # no certificate has an empty owner
 
 
-def _build_changed_error(selection: Selection) -> Conflict:
+def _build_changed_error(migration: Migration, selection: Selection) -> Conflict:
     return Conflict(
         f"the certificate '{shorten_id(selection.certificate_key)}' was changed or deleted after it was proposed: "
-        "create a new install command"
+        f"{migration.restart_advice}"
     )
 
 
-def _explain_failure(error: AcmeManagerError, selection: Selection) -> str:
+def _explain_failure(error: AcmeManagerError, migration: Migration, selection: Selection) -> str:
     """Return the reason and the fix. The message of a refused request has both."""
     if not isinstance(error, IssuanceFailed | ChallengeFailed | IssuerUnavailable):
         return clean_host_text(str(error))
     cause = classify_issuance_error(error)
     advice = format_advice(select_steps(cause.runbook_key or cause.name, is_admin=False))
-    if selection.route_names and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
+    has_added_route = bool(selection.route_names or migration.sync)
+    if has_added_route and cause.runbook_key in _MISSING_ROUTE_CAUSES:  # their advice is to run this command
         advice = _OTHER_HOST_ADVICE
-    if len(selection.names) > 1 and cause.runbook_key in set(Http01Fault):
+    if len(selection.names) > 1 and not migration.sync and cause.runbook_key in set(Http01Fault):
         advice = f"{advice} {_MOVED_NAME_ADVICE}"
     return f"{clean_host_text(str(error)).rstrip('.')}. {advice}".strip()
-
-
-def _describe_check(result: PreflightResult) -> str:
-    return f"{result.detail}. Fix: {result.remedy}" if result.remedy else result.detail

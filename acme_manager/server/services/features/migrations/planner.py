@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import count
 
 import attrs
 import trio
@@ -25,7 +26,12 @@ from acme_manager.domain.versions.model import CaKind
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
-from acme_manager.server.services.features.migrations.record import Migration, ReusableCertificate, Selection
+from acme_manager.server.services.features.migrations.record import (
+    Migration,
+    ReusableCertificate,
+    Selection,
+    with_further_names,
+)
 from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
 from acme_manager.server.services.preflight.request import CHECK_TIMEOUT_SECONDS, PreflightRequest
@@ -53,7 +59,11 @@ class MigrationPlanner:
 
     def describe_obstacle(self, migration: Migration, proposed: ProposedCertificate) -> str:
         """Return why a proposed certificate can't be selected; empty if it can."""
-        if proposed.replaces_trusted and self.is_staging(migration):
+        if (
+            proposed.replaces_trusted
+            and self.is_staging(migration)
+            and not migration.find_changed(proposed.changed_uid)
+        ):
             return (
                 f"a staging certificate from '{migration.issuer}' can't replace the trusted certificate of "
                 f"{proposed.names[0]}: create an install command with a production issuer"
@@ -62,15 +72,23 @@ class MigrationPlanner:
 
     def predict_refusal(self, migration: Migration, proposed: ProposedCertificate) -> str:
         """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
-        if migration.find_reusable(proposed.names, proposed.key_type):
+        if migration.find_reused(proposed):
             return ""
-        planned = migration.build_planned_certificate(proposed.names)
+        planned = self.build_planned(migration, proposed)
         administrator = build_administrator_token(migration.owner, migration.creator.origin.creator)
         try:
             self.authorization.authorize_certificate(administrator, planned)
         except AcmeManagerError as error:
             return f"{proposed.names[0]} can't be issued yet: {error}"
         return ""
+
+    def build_planned(self, migration: Migration, proposed: ProposedCertificate) -> Certificate:
+        """Return a proposed certificate for checks. A changed certificate has its own issuer and challenge."""
+        changed = migration.find_changed(proposed.changed_uid)
+        current = self.deps.state.certificates.get(changed.key) if changed else None
+        if current is None:
+            return migration.build_planned_certificate(proposed.names)
+        return with_further_names(current, proposed.names)
 
     def resolve_challenges(self, planned: Certificate) -> tuple[str, str]:
         """Return the DNS provider and the HTTP responder. Both are empty after an error, which the order reports."""
@@ -204,6 +222,13 @@ class MigrationPlanner:
     def _add_selection(
         self, migration: Migration, proposed: ProposedCertificate, names: tuple[str, ...], *, may_reuse: bool
     ) -> Migration:
+        changed = migration.find_changed(proposed.changed_uid)
+        if changed is not None:
+            ordered_names = sorted(names, key=lambda name: name != changed.names[0])  # the primary name stays
+            selection = Selection(
+                key=proposed.key, names=tuple(ordered_names), certificate_key=changed.key, changed_uid=changed.uid
+            )
+            return replace(migration, selections=(*migration.selections, selection))
         reused = migration.find_reusable(names, proposed.key_type) if may_reuse else None
         selection = Selection(
             key=proposed.key,
@@ -217,9 +242,11 @@ class MigrationPlanner:
     def _choose_certificate_key(self, migration: Migration, names: tuple[str, ...], key_type: str) -> str:
         """Return an unused ID for a new certificate. Identical requests share one certificate."""
         for selection in migration.selections:
-            if (selection.names, selection.key_type) == (names, key_type) and not selection.reused_uid:
+            if (selection.names, selection.key_type) == (names, key_type) and not (
+                selection.reused_uid or selection.changed_uid
+            ):
                 return selection.certificate_key
-        return self._find_unused_key(migration, names)
+        return self.find_unused_key(migration, names)
 
     def replace_taken_ids(self, migration: Migration) -> Migration:
         """Return the migration with new IDs for the planned certificates whose IDs other certificates have taken."""
@@ -229,19 +256,36 @@ class MigrationPlanner:
                 continue
             sharing = [selection for selection in migration.selections if selection.certificate_key == key]
             if all(selection.can_get_other_id for selection in sharing):
-                new_key = self._find_unused_key(migration, sharing[0].names)
+                new_key = self.find_unused_key(migration, sharing[0].names)
                 moved = [replace(selection, certificate_key=new_key) for selection in sharing]
                 migration = migration.with_selections(moved)
         return migration
 
-    def _find_unused_key(self, migration: Migration, names: Sequence[str]) -> str:
-        planned_keys = {selection.certificate_key for selection in migration.selections}
-        key = CertificateId(migration.owner, migration.issuer, names[0]).key
-        number = 1
-        while key in planned_keys or self.deps.state.certificates.get(key) or self.deps.jobs.is_running(key):
-            number += 1
-            key = CertificateId(migration.owner, name=f"{domain_to_file_name(names[0])}-{number}").key
-        return key
+    def find_unused_key(self, migration: Migration, names: Sequence[str]) -> str:
+        """Return the ID for a new certificate with these names."""
+        plain_id = CertificateId(migration.owner, migration.issuer, names[0])
+        return (plain_id if self.is_id_unused(migration, plain_id) else self.find_unused_name(migration, names[0])).key
+
+    def find_unused_name(self, migration: Migration, primary_name: str) -> CertificateId:
+        """Return an unused ID that consists of a primary name and a number."""
+        stem = domain_to_file_name(primary_name)
+        ids = (CertificateId(migration.owner, name=f"{stem}-{number}") for number in count(2))
+        return next(certificate_id for certificate_id in ids if self.is_id_unused(migration, certificate_id))
+
+    def is_id_unused(self, migration: Migration, certificate_id: CertificateId, own_uid: str = "") -> bool:
+        """Return True if a new certificate, or the certificate with `own_uid`, can get an ID.
+
+        The host's entry and files for a renamed certificate keep the ID under which the host has got the certificate.
+        """
+        key = certificate_id.key
+        if self.deps.state.certificates.get(key) or self.deps.jobs.is_running(key):
+            return False
+        others = [selection for selection in migration.selections if not own_uid or selection.changed_uid != own_uid]
+        if any(selection.certificate_key == key for selection in others):
+            return False
+        token = self.deps.state.tokens.get(migration.token_id) if migration.sync else None
+        bindings = [binding for binding in token.bindings if binding.uid != own_uid] if token else []
+        return not any(key.partition("/")[2] in {binding.granted_as, binding.first_granted_as} for binding in bindings)
 
     async def list_route_names(self, caller: Token, params: CertificateParams) -> Sequence[str]:
         """Return the names whose challenges must reach this server, and aren't known to do so."""

@@ -12,7 +12,7 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.binding import BindingGrant
 from acme_manager.domain.audit.subjects import build_owned_subject
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
+from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, Certificate, CertificateId, CertificateParams
 from acme_manager.domain.hosts.migration import (
     HostProposal,
     MigrationState,
@@ -20,15 +20,40 @@ from acme_manager.domain.hosts.migration import (
     ProposedCertificate,
     SwitchOutcome,
 )
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, build_new_host_subject
 from acme_manager.server.services.access.invitations import INVITATION_LIFETIME
+from acme_manager.server.services.features.migrations.sync_record import ChangedCertificate, Removal, SyncDetails
 
 # `Migration.last_step_at` subtracts these lifetimes from stored times, so changing them changes the storage format.
 PROPOSAL_LIFETIME = timedelta(days=1)
 CONFIRMATION_LIFETIME = timedelta(days=30)
 _LABEL_ID_CHARACTERS = 12
+_MAX_WARNINGS = 200
+
+
+def _build_label(grant_id: str) -> str:
+    """Return what tells a migration's certificates from those that others request, also after a change of leader."""
+    return f"migration={grant_id[:_LABEL_ID_CHARACTERS]}"
+
+
+def is_ordered_by(certificate: Certificate, grant_id: str) -> bool:
+    """Return True if a certificate comes from an order of the migration with this `Migration.grant_id`."""
+    return _build_label(grant_id) in split_comma_list(certificate.labels)
+
+
+def list_certificate_names(certificate: Certificate) -> tuple[str, ...]:
+    """Return a certificate's names as a proposal has them: the primary name comes first."""
+    return tuple(map(str, certificate.identifiers))
+
+
+def with_further_names(certificate: Certificate, names: Iterable[str]) -> Certificate:
+    """Return a certificate that has gained names and kept its ID, for the check of an edit against limits."""
+    _, *other_names = dict.fromkeys((*list_certificate_names(certificate), *names))
+    return replace(certificate, san=",".join(other_names))
 
 
 class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +69,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A selected certificate and its progress.
 
     `key` is the proposal's key. `certificate_key` is where the certificate is ordered or reused, and follows no rename.
+    With `changed_uid`, that certificate gets the names.
     """
 
     key: str
@@ -53,6 +79,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dns_challenge: str = ""
     route_names: tuple[str, ...] = ()
     reused_uid: str = ""
+    changed_uid: str = ""
     issued_uid: str = ""  # of the ordered or reused certificate, once the order has succeeded
     order: OrderState = OrderState.NOT_ORDERED
     error: str = ""
@@ -73,13 +100,16 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def can_get_other_id(self) -> bool:
         """Whether neither an order nor the host depends on the ID, so that the next order can use another ID."""
-        if self.reused_uid or self.order is OrderState.ORDERING:
+        if self.reused_uid or self.changed_uid or self.order is OrderState.ORDERING:
             return False
         return not self.issued_uid or self.is_abandoned
 
 
 class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An install command without a certificate, with the host's proposal, the decision and the results."""
+    """An install command without a certificate, or a `sync`, with the host's proposal, the decision and the results.
+
+    The creator of a sync is the host's token, which is also the confirmer if the sync uses the host's permission.
+    """
 
     id: str
     owner: str
@@ -101,6 +131,27 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
     legacy_grants: tuple[str, ...] = msgspec.field(default=(), name="granted_keys")  # only for `legacy_grants.py`
+    sync: SyncDetails | None = None
+
+    @property
+    def uses_permission(self) -> bool:
+        """Whether the host's permission takes the place of a person's confirmation."""
+        return self.sync is not None and self.sync.uses_permission
+
+    @property
+    def removals(self) -> tuple[Removal, ...]:
+        """The certificates that the host has stopped installing."""
+        return self.sync.removals if self.sync else ()
+
+    @property
+    def grant_id(self) -> str:
+        """What stands for the migration in labels and bindings. No host can choose that ID."""
+        return self.sync.grant_id if self.sync else self.id
+
+    @property
+    def restart_advice(self) -> str:
+        """How to start again, as the end of an error message."""
+        return f"run '{SYNC_COMMAND}' again" if self.sync else "create a new install command"
 
     @property
     def creator(self) -> InstallCommandCreator:
@@ -122,7 +173,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def is_complete(self) -> bool:
         """Whether the host has migrated or undone every selected certificate, and can order nothing more."""
-        return bool(self.selections) and all(selection.is_used_up for selection in self.selections)
+        return bool(self.selections or self.removals) and all(selection.is_used_up for selection in self.selections)
 
     @property
     def state(self) -> MigrationState:
@@ -131,7 +182,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return MigrationState.DECLINED
         if not self.host:
             return MigrationState.WAITING_FOR_HOST
-        if not self.selections:
+        if not (self.selections or self.removals):
             return MigrationState.PROPOSED
         if all(selection.outcome for selection in self.selections):
             return MigrationState.FINISHED
@@ -149,11 +200,6 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The place in a list, which never changes."""
         return self.host, self.id
 
-    @property
-    def _label(self) -> str:
-        """Tells the ordered certificates from those that somebody else requests, also after a change of leader."""
-        return f"migration={self.id[:_LABEL_ID_CHARACTERS]}"
-
     def build_request(self, selection: Selection) -> CertificateParams:
         """Return the request for a selected certificate."""
         return CertificateParams(
@@ -163,9 +209,22 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             san=",".join(selection.names[1:]),
             key_type=selection.key_type,
             dns_challenge=selection.dns_challenge,
+            http_challenge=STORED_BUILTIN if self.uses_permission else "",
             reuse_key=self.get_proposed(selection.key).reuse_key,
-            labels=self._label,
+            labels=_build_label(self.grant_id),
         )
+
+    def build_update(self, selection: Selection, current: Certificate, names: Sequence[str]) -> CertificateParams:
+        """Return the edit that gives a selection's certificate these names."""
+        settings = {field: getattr(current, field) for field in REQUEST_FIELDS}
+        settings |= {"domain": names[0], "san": ",".join(names[1:])}
+        if self.uses_permission:
+            settings["http_challenge"] = STORED_BUILTIN
+        elif selection.dns_challenge:
+            settings |= {"dns_challenge": selection.dns_challenge, "http_challenge": ""}
+        elif any(name.startswith("*.") for name in names):
+            settings["http_challenge"] = ""
+        return CertificateParams(**settings)
 
     def build_planned_certificate(self, names: Sequence[str], dns_challenge: str = "") -> Certificate:
         """Return a certificate that is not ordered yet, for checks."""
@@ -175,7 +234,11 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def is_confirmed_certificate(self, selection: Selection, certificate: Certificate) -> bool:
         """Return True if a certificate is the one that the person has confirmed, with unchanged names and issuer."""
-        if certificate.issuer != self.issuer or set(map(str, certificate.identifiers)) != set(selection.names):
+        if set(list_certificate_names(certificate)) != set(selection.names):
+            return False
+        if selection.changed_uid:
+            return certificate.ref.uid == selection.changed_uid
+        if certificate.issuer != self.issuer:
             return False
         if selection.reused_uid:
             return certificate.ref.uid == selection.reused_uid
@@ -183,7 +246,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def has_ordered(self, certificate: Certificate) -> bool:
         """Return True if a certificate comes from an order of this migration."""
-        return self._label in split_comma_list(certificate.labels)
+        return is_ordered_by(certificate, self.grant_id)
 
     def find_reusable(self, names: Collection[str], key_type: str) -> ReusableCertificate | None:
         """Return the managed certificate with identical names and, unless that is empty, with this key type."""
@@ -191,6 +254,23 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             if set(certificate.names) == set(names) and key_type in {"", certificate.key_type}:
                 return certificate
         return None
+
+    def find_reused(self, proposed: ProposedCertificate) -> ReusableCertificate | None:
+        """Return the managed certificate that the host would get for a proposed certificate with all of its names."""
+        return (
+            None if self.find_changed(proposed.changed_uid) else self.find_reusable(proposed.names, proposed.key_type)
+        )
+
+    def find_changed(self, uid: str) -> ChangedCertificate | None:
+        """Return the certificate with this UID, if the host wants to change its names."""
+        changed_certificates = self.sync.changed if self.sync else ()
+        return next((changed for changed in changed_certificates if changed.uid == uid), None)
+
+    def get_changed(self, uid: str) -> ChangedCertificate:
+        """Return the certificate that a selection changes."""
+        changed = self.find_changed(uid)
+        assert changed is not None
+        return changed
 
     def get_proposed(self, key: str) -> ProposedCertificate:
         """Return a proposed certificate. Raises InvalidRequest."""
@@ -209,10 +289,21 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def build_grant(self, selection: Selection) -> BindingGrant:
         """Return what a binding records about a selection. Selections keep their order after the confirmation."""
         keys = [listed.key for listed in self.selections]
-        return BindingGrant(migration_id=self.id, position=keys.index(selection.key))
+        return BindingGrant(migration_id=self.grant_id, position=keys.index(selection.key))
 
     def with_selections(self, changed: Iterable[Selection]) -> Migration:
         """Return the migration with new versions of some selections."""
         changed_by_key = {selection.key: selection for selection in changed}
         selections = tuple(changed_by_key.get(selection.key, selection) for selection in self.selections)
         return replace(self, selections=selections)
+
+    def with_removal(self, changed: Removal) -> Migration:
+        """Return the migration with a new version of a removal."""
+        assert self.sync is not None
+        removals = tuple(changed if removal.uid == changed.uid else removal for removal in self.removals)
+        return replace(self, sync=replace(self.sync, removals=removals))
+
+    def with_warning(self, warning: str) -> Migration:
+        """Return the migration with a further warning. A host that repeats a failing request displaces the oldest."""
+        warnings = tuple(dict.fromkeys((*self.warnings, warning)))
+        return replace(self, warnings=warnings[-_MAX_WARNINGS:])

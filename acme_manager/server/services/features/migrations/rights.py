@@ -13,6 +13,8 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, InstallCommands
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.features.migrations.record import Migration, Selection
+from acme_manager.server.services.features.migrations.sync_rules import SyncingHost
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.runtime.identities import Identities
 from acme_manager.server.services.state.state import ClusterState
 
@@ -20,7 +22,7 @@ from acme_manager.server.services.state.state import ClusterState
 def require_confirmer(migration: Migration) -> InstallCommandCreator:
     """Return the person who has confirmed a migration. Raises Conflict."""
     if migration.is_declined:
-        raise Conflict("the migration was declined: create a new install command")
+        raise Conflict(f"the migration was declined: {migration.restart_advice}")
     if migration.confirmer is None:
         raise Conflict(f"the proposal is not confirmed yet: run 'acme-manager host confirm {migration.id}'")
     return migration.confirmer
@@ -34,6 +36,7 @@ class MigrationRights:
     identities: Identities
     commands: InstallCommands
     authorization: CertificateAuthorizer
+    permissions: SyncPermissions
 
     def require_unrevoked_host(self, migration: Migration) -> None:
         """Raise AccessDenied if the host's token was revoked, or its team was deleted."""
@@ -51,9 +54,21 @@ class MigrationRights:
         return not self.identities.get(ObjectKind.TEAM, migration.owner).was_created_by(migration.last_step_at)
 
     def get_caller(self, migration: Migration) -> Token:
-        """Return the confirming person's current rights. Raises AccessDenied, Conflict."""
+        """Return the current rights of the confirming person or the permission. Raises AccessDenied, Conflict."""
         self._require_valid_command(migration)
-        return self.commands.get_acting_token(require_confirmer(migration), migration.owner)
+        confirmer = require_confirmer(migration)
+        if migration.uses_permission:
+            return self.permissions.get_acting_token(self.get_host(migration).token)
+        return self.commands.get_acting_token(confirmer, migration.owner)
+
+    def get_host(self, migration: Migration) -> SyncingHost:
+        """Return the host of a sync, with its current token. Raises AccessDenied."""
+        self.require_unrevoked_host(migration)
+        token = self.state.tokens.get(migration.token_id)
+        assert token is not None
+        if token.username != migration.owner:
+            raise AccessDenied(f"the host's token has got another owner: {migration.restart_advice}")
+        return SyncingHost(migration.host, token)
 
     def _require_valid_command(self, migration: Migration) -> None:
         self.require_unrevoked_host(migration)
@@ -85,7 +100,7 @@ class MigrationRights:
 
     def find_issued(self, migration: Migration, selection: Selection) -> Certificate | None:
         """Return the certificate that a selection's order has yielded, unless that was deleted or transferred."""
-        certificates = reversed(self.state.uid_index.find_prepared(selection.issued_uid))
+        certificates = reversed(self.state.uid_index.find_prepared(selection.issued_uid or selection.changed_uid))
         return next((certificate for certificate in certificates if certificate.owner == migration.owner), None)
 
     def authorize_key(self, migration: Migration, certificate: Certificate) -> None:

@@ -1,23 +1,31 @@
 """Stores host migrations.
 
 Any node can create an install command, so a migration begins as the payload of an invitation. The host's proposal
-uses up the invitation, and the leader then keeps the migration in a collection.
+uses up the invitation, and the leader then keeps the migration in a collection. A sync has no invitation.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+from operator import attrgetter
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, NotFound
+from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.limits.sizes import MAX_MEMBER_PROPOSAL_BYTES, MAX_MEMBER_PROPOSALS
+from acme_manager.domain.hosts.migration import MigrationState
+from acme_manager.domain.limits.sizes import (
+    MAX_MEMBER_PROPOSAL_BYTES,
+    MAX_MEMBER_PROPOSALS,
+    MAX_STORED_SYNCS,
+    MAX_SYNCS_PER_HOUR,
+)
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.server.services.access.invitations import (
     INVITATION_ID_PATTERN,
@@ -67,6 +75,7 @@ class MigrationStore:
         self._index = MigrationIndex(self._entries.stored, deps.clock)
         self._locks = KeyedLocks()
         self._owner_locks = KeyedLocks()
+        self._token_locks = KeyedLocks()
         self.changed = trio.Event()  # replaced after each change
 
     async def create_command(self, migration: Migration) -> None:
@@ -81,7 +90,7 @@ class MigrationStore:
 
     async def find(self, migration_id: str) -> Migration | None:
         """Return a migration in any state, or None for the ID of another kind of invitation. Raises NotFound."""
-        cache_key = f"migration {migration_id}"  # a migration outlives its invitation
+        cache_key = _build_cache_key(migration_id)
         is_known_missing = self._invitations.missing_ids.get(cache_key)
         if INVITATION_ID_PATTERN.fullmatch(migration_id) and not is_known_missing:
             migration = await self._entries.stored.read(migration_id)
@@ -134,6 +143,67 @@ class MigrationStore:
         async with self._locks.hold(migration_id):
             yield await self.get(migration_id)
 
+    @asynccontextmanager
+    async def lock_new(self, migration_id: str, token_id: str) -> AsyncIterator[Migration | None]:
+        """Like `lock`, for the ID of a sync: yield None if the ID is unused. Raises InvalidRequest, Conflict.
+
+        The block also excludes the token's other new syncs.
+        """
+        if not INVITATION_ID_PATTERN.fullmatch(migration_id):
+            raise InvalidRequest("'id' needs 32 random hexadecimal digits in lower case", "id")
+        async with self._token_locks.hold(token_id), self._locks.hold(migration_id):
+            self._invitations.missing_ids.invalidate(_build_cache_key(migration_id))
+            try:
+                migration = await self.find(migration_id)
+            except NotFound:
+                await self._uid_index.ensure_built()
+                migration = None
+            else:
+                if migration is None:
+                    raise Conflict("an install command has this 'id': send a new random ID")
+            yield migration
+
+    async def save_new(self, migration: Migration) -> Migration:
+        """Store and return a sync whose ID was unused."""
+        try:
+            return await self.save(migration)
+        finally:
+            self._invitations.missing_ids.invalidate(_build_cache_key(migration.id))
+
+    async def list_syncs(self, token_id: str) -> list[MigrationSummary]:
+        """Return the syncs of a host's token, the oldest first."""
+        summaries = [summary for summary in await self.list_summaries() if summary.sync_token_id == token_id]
+        return sorted(summaries, key=attrgetter("sync_created_at"))
+
+    async def make_room_for_sync(self, token_id: str) -> None:
+        """Delete the oldest syncs of a host that has too many. Raises RateLimited."""
+        summaries = await self.list_syncs(token_id)
+        an_hour_ago = self._clock.now() - timedelta(hours=1)
+        times = filter(None, (summary.sync_created_at for summary in summaries))
+        recent_times = [created_at for created_at in times if created_at > an_hour_ago]
+        if len(recent_times) >= MAX_SYNCS_PER_HOUR:
+            raise RateLimited(
+                f"this host has reached the limit of {MAX_SYNCS_PER_HOUR} syncs with changes per hour: try again "
+                "later, and change several sites with one sync",
+                (recent_times[0] - an_hour_ago).total_seconds(),
+            )
+        for summary in summaries[: max(0, len(summaries) + 1 - MAX_STORED_SYNCS)]:
+            async with self._locks.hold(summary.id):
+                await self._entries.delete(summary.id)
+
+    async def decline_earlier_sync_proposals(self, newest: Migration) -> None:
+        """Decline the proposals that a host has sent before this one, and that nobody has decided on."""
+        assert newest.sync is not None
+        for summary in await self.list_syncs(newest.token_id):
+            is_earlier = summary.sync_created_at is not None and summary.sync_created_at <= newest.sync.created_at
+            if summary.is_closed or summary.id == newest.id or not is_earlier or newest.is_declined:
+                continue
+            with suppress(NotFound):  # the migration has just expired
+                async with self.lock(summary.id) as migration:
+                    if migration.state is MigrationState.PROPOSED:
+                        replaced = migration.with_warning("The host has replaced this proposal with a newer proposal.")
+                        await self.save(replace(replaced, is_declined=True))
+
     async def decline_without_token(self, owner: str, host: str) -> None:
         """Decline a host's migrations that have no token, and that therefore no revocation ends."""
         for listed in await self.list_of_owner(owner, host):
@@ -177,3 +247,8 @@ class MigrationStore:
             self.changed.set()
             self.changed = trio.Event()
         return migration
+
+
+def _build_cache_key(migration_id: str) -> str:
+    """Return the key of an unknown migration among the unknown invitations. A migration outlives its invitation."""
+    return f"migration {migration_id}"

@@ -15,11 +15,15 @@ from acme_manager.domain.hosts.migration import (
     MAX_PROPOSAL_BYTES,
     MAX_PROPOSED_CERTIFICATES,
     MAX_PROPOSED_NAMES,
+    MIN_MIGRATION_SECRET_CHARACTERS,
     HostProposal,
     ProposedCertificate,
 )
+from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.comma_lists import split_comma_list
+
+_MAX_UID_CHARACTERS = 64
 
 
 def clean_host_text(text: str) -> str:
@@ -46,6 +50,28 @@ def normalize_proposal(proposal: HostProposal) -> HostProposal:
         searched=tuple(map(clean_host_text, proposal.searched)),
         notes=tuple(map(clean_host_text, proposal.notes)),
     )
+
+
+def normalize_sync_request(proposal: HostProposal, removed_uids: Sequence[str]) -> tuple[HostProposal, tuple[str, ...]]:
+    """Return the proposal of a sync, which may be empty, and the UIDs of its removals. Raises InvalidRequest."""
+    proposal = normalize_proposal(proposal) if proposal.certificates else HostProposal()
+    if any(proposed.key.startswith(REMOVAL_KEY_PREFIX) for proposed in proposal.certificates):
+        raise InvalidRequest(f"no proposed 'key' may start with '{REMOVAL_KEY_PREFIX}': choose another key", "proposal")
+    if len(removed_uids) > MAX_PROPOSED_CERTIFICATES:
+        raise InvalidRequest(
+            f"a sync removes at most {MAX_PROPOSED_CERTIFICATES} certificates: name some of the sites", "removed_uids"
+        )
+    uids = [*removed_uids, *filter(None, (proposed.changed_uid for proposed in proposal.certificates))]
+    is_valid = all(0 < len(uid) <= _MAX_UID_CHARACTERS and uid.isprintable() for uid in uids)
+    if not is_valid or len(set(uids)) < len(uids):
+        raise InvalidRequest("send the UID of each changed or removed certificate once", "removed_uids")
+    return proposal, tuple(removed_uids)
+
+
+def validate_migration_secret(secret: str) -> None:
+    """Raise InvalidRequest if the secret that a host has chosen is too short."""
+    if len(secret) < MIN_MIGRATION_SECRET_CHARACTERS:
+        raise InvalidRequest(f"'secret' needs at least {MIN_MIGRATION_SECRET_CHARACTERS} random characters", "secret")
 
 
 def parse_given_names(lines: Sequence[str]) -> tuple[tuple[str, ...], ...]:

@@ -5,16 +5,23 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.server.services.access.wiring import AccessServices
+from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.core import CoreServices
+from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
 from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
+from acme_manager.server.services.features.migrations.name_changes import NameChanges
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
+from acme_manager.server.services.features.migrations.removals import SyncRemovals
 from acme_manager.server.services.features.migrations.rights import MigrationRights
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
+from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -22,16 +29,19 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class MigrationServices:
-    """The services behind an install command without a certificate."""
+    """The services behind an install command without a certificate, and behind `sync`."""
 
     store: MigrationStore
+    changes: MigrationChangeFinder
     planner: MigrationPlanner
     rights: MigrationRights
     orders: MigrationOrders
     grants: MigrationGrants
+    sync_rules: SyncRules
+    removals: SyncRemovals
 
 
-def build_migration_services(
+def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
     core: CoreServices,
     access: AccessServices,
@@ -39,6 +49,11 @@ def build_migration_services(
     preflight: PreflightChecker,
     impact: ImpactAnalyzer,
     tlsa: TlsaMonitor,
+    *,
+    moves: CertificateMoves,
+    endpoints: MonitoredEndpoints,
+    permissions: SyncPermissions,
+    name_verifier: NameVerifier,
 ) -> MigrationServices:
     """Build the services. They have no workers, because the host drives a migration."""
     authorization = core.certificates.authorization
@@ -46,13 +61,49 @@ def build_migration_services(
     changes = MigrationChangeFinder(deps=deps, tlsa=tlsa)
     planner = MigrationPlanner(deps=deps, authorization=authorization, changes=changes)
     rights = MigrationRights(
-        state=deps.state, identities=access.identities, commands=access.install_commands, authorization=authorization
+        state=deps.state,
+        identities=access.identities,
+        commands=access.install_commands,
+        authorization=authorization,
+        permissions=permissions,
+    )
+    sync_rules = SyncRules(
+        deps=deps,
+        store=store,
+        permissions=permissions,
+        impact=impact,
+        endpoints=endpoints,
+        name_verifier=name_verifier,
+    )
+    name_changes = NameChanges(
+        deps=deps,
+        rights=rights,
+        rules=sync_rules,
+        planner=planner,
+        certificates=core.certificates.actions,
+        authorization=authorization,
+        moves=moves,
+        deletion=core.certificates.deletion,
+        preflight=preflight,
+        audit=core.audit,
+    )
+    removals = SyncRemovals(
+        deps=deps,
+        rights=rights,
+        rules=sync_rules,
+        enrollment=enrollment,
+        tokens=access.tokens,
+        deletion=core.certificates.deletion,
+        restoration=core.certificates.restoration,
+        audit=core.audit,
     )
     orders = MigrationOrders(
         store=store,
         rights=rights,
         planner=planner,
         changes=changes,
+        sync_rules=sync_rules,
+        name_changes=name_changes,
         jobs=deps.jobs,
         certificates=core.certificates.actions,
         authorization=authorization,
@@ -66,10 +117,20 @@ def build_migration_services(
         rights=rights,
         orders=orders,
         legacy=LegacyGrants(store=store, rights=rights, tokens=access.tokens),
+        removals=removals,
         enrollment=enrollment,
         tokens=access.tokens,
         deletion=core.certificates.deletion,
         impact=impact,
         audit=core.audit,
     )
-    return MigrationServices(store=store, planner=planner, rights=rights, orders=orders, grants=grants)
+    return MigrationServices(
+        changes=changes,
+        store=store,
+        planner=planner,
+        rights=rights,
+        orders=orders,
+        grants=grants,
+        sync_rules=sync_rules,
+        removals=removals,
+    )

@@ -37,7 +37,7 @@ class MigratingHost:
     async def create(cls, client, headers=ADMIN, **fields) -> MigratingHost:
         body = {"owner": "alice", "issuer": "test", **fields}
         response = await client.post("/api/v1/migrations", json=body, headers=headers)
-        return cls(client, (await _read(response, 201))["enrollment_token"], headers)
+        return cls(client, (await read_json(response, 201))["enrollment_token"], headers)
 
     @property
     def id(self) -> str:
@@ -50,18 +50,18 @@ class MigratingHost:
     async def submit(self, *certificates, expect=200, **proposal):
         body = {"code": self.code, "secret": self.secret, "host": self.name}
         body["proposal"] = {"certificates": certificates, **proposal}
-        return await _read(
+        return await read_json(
             await self.client.post("/api/v1/invitation/migration", json=body, headers=self.headers), expect
         )
 
     async def examine(self, *certificates):
         body = {"code": self.code, "draft": {"certificates": certificates}}
-        return await _read(await self.client.post("/api/v1/invitation/migration", json=body), 200)
+        return await read_json(await self.client.post("/api/v1/invitation/migration", json=body), 200)
 
     async def send(self, step, expect=200, **fields):
         body = {"id": self.id, "secret": self.secret, **fields}
         response = await self.client.post(f"/api/v1/invitation/migration/{step}", json=body, headers=self.headers)
-        return await _read(response, expect)
+        return await read_json(response, expect)
 
     async def order(self, *keys):
         """Order certificates, wait for the results, and return the selected certificates by key."""
@@ -79,21 +79,21 @@ class MigratingHost:
     async def release(self, uid: str) -> None:
         """Give up a certificate, as `service remove` does."""
         body = {"uids": [uid], "host": self.name}
-        await _read(await self.client.post("/api/v1/token/self/release", json=body, headers=self.headers), 204)
+        await read_json(await self.client.post("/api/v1/token/self/release", json=body, headers=self.headers), 204)
 
     async def list_readable(self) -> list[str]:
         response = await self.client.get("/api/v1/certificate/metadata", headers=self.headers)
         return sorted(
             certificate["name"] if certificate.get("name") else certificate["domain"]
-            for certificate in await _read(response, 200)
+            for certificate in await read_json(response, 200)
         )
 
     async def review(self):
-        return await _read(await self.client.get(f"/api/v1/migrations/{self.id}", headers=self.admin_headers), 200)
+        return await read_json(await self.client.get(f"/api/v1/migrations/{self.id}", headers=self.admin_headers), 200)
 
     async def decide(self, decision, expect=200, **body):
         path = f"/api/v1/migrations/{self.id}/{decision}"
-        return await _read(await self.client.post(path, json=body, headers=self.admin_headers), expect)
+        return await read_json(await self.client.post(path, json=body, headers=self.admin_headers), expect)
 
 
 async def start_confirmed(api, *names, bearer=""):
@@ -116,9 +116,9 @@ def list_domains(api):
 
 async def rename(api, old_id, new_id):
     body = {"id": old_id, "new_id": new_id}
-    await _read(await api.client.post("/api/v1/certificate/rename", json=body, headers=ADMIN), 200)
+    await read_json(await api.client.post("/api/v1/certificate/rename", json=body, headers=ADMIN), 200)
 
 
-async def _read(response, status):
+async def read_json(response, status):
     assert response.status_code == status, await response.get_data()
     return await response.get_json()

@@ -1,0 +1,144 @@
+"""Tells a host what the server would do with a sync. Stores nothing."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.common.errors import AccessDenied, AcmeManagerError, ApprovalRequired, Conflict
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificate
+from acme_manager.domain.hosts.sync import ExaminedCertificate, SyncExamination, SyncExaminationParams
+from acme_manager.server.actions.hosts.sync import build_draft, require_sync_format
+from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.services.features.migrations.record import Migration, with_further_names
+from acme_manager.server.services.features.migrations.sync_rules import SyncingHost
+from acme_manager.server.services.features.migrations.validation import normalize_sync_request
+
+
+async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExamination:
+    """As the leader, examine a host's wishes. Raises InvalidRequest, Conflict and storage errors."""
+    services = current_services()
+    migrations = services.features.migrations
+    proposal, removed_uids = normalize_sync_request(params.proposal, params.removed_uids)
+    if proposal.certificates or removed_uids:
+        await services.certificates.actions.wait_until_all_current()
+        await services.hosts.changes.load_reports()
+        require_sync_format()
+    host = SyncingHost(_get_host_name(token), token)
+    draft = build_draft(host, proposal)
+    new_certificates = [proposed for proposed in proposal.certificates if not proposed.changed_uid]
+    name_lists = [proposed.names for proposed in new_certificates]
+    draft = replace(draft, reusable=await migrations.planner.find_reusable(draft, name_lists))
+    risks = await _find_replacement_risks(draft, new_certificates)
+    certificates = {}
+    for proposed in proposal.certificates:
+        if proposed.changed_uid:
+            certificates[proposed.key] = await _examine_change(host, proposed)
+        else:
+            certificates[proposed.key] = _examine_new_certificate(host, draft, proposed, risks.get(proposed.key, ""))
+    return SyncExamination(
+        owner=draft.owner,
+        issuer=draft.issuer,
+        has_permission=not migrations.sync_rules.explain_uncovered_names(host, ()),
+        certificates=certificates,
+        removals={uid: await migrations.removals.examine(host, uid) for uid in removed_uids},
+    )
+
+
+def _get_host_name(token: Token) -> str:
+    """Return the name under which a token's agent reports, which differs from the enrolled name after a rename."""
+    reports = current_services().hosts.token_users.list_current_reports(token)
+    names = {row.report.delivering_host or row.report.host for row in reports}
+    return names.pop() if len(names) == 1 else token.enrolled_host
+
+
+async def _find_replacement_risks(draft: Migration, certificates: list[ProposedCertificate]) -> dict[str, str]:
+    """Return, by key, why a person should look at the replacement of a site's current certificate."""
+    replacing = tuple(
+        attrs.evolve(proposed, unselected_reason="")
+        for proposed in certificates
+        if proposed.replaces_trusted or proposed.current_ca
+    )
+    if not replacing:
+        return {}
+    finder = current_services().features.migrations.changes
+    examined = await finder.add_unselected_reasons(HostProposal(certificates=replacing), draft.issuer)
+    return {proposed.key: proposed.unselected_reason for proposed in examined.certificates}
+
+
+def _examine_new_certificate(
+    host: SyncingHost, draft: Migration, proposed: ProposedCertificate, risk: str
+) -> ExaminedCertificate:
+    services = current_services()
+    migrations = services.features.migrations
+    planned = draft.build_planned_certificate(proposed.names)
+    reusable = draft.find_reusable(proposed.names, proposed.key_type)
+    planned_key = migrations.planner.find_unused_key(draft, proposed.names)
+    requested = replace(planned, name=planned_key.partition("/")[2] if planned_key != planned.key else "")
+    refusal = migrations.planner.describe_obstacle(draft, proposed) or _predict_refusal(requested)
+    reason = migrations.sync_rules.explain_uncovered_names(host, proposed.names) or _predict_denial(host, requested)
+    reason = reason or risk
+    existing = services.state.certificates.get(reusable.key) if reusable else None
+    if existing is not None and refusal:  # an existing certificate needs no order
+        reason = refusal
+        refusal = migrations.planner.describe_obstacle(draft, proposed)
+    return ExaminedCertificate(
+        confirmation_reason=reason,
+        refusal=refusal,
+        needs_route=not reason or _uses_route(existing or planned),
+        existing_key=existing.key if existing else "",
+    )
+
+
+async def _examine_change(host: SyncingHost, proposed: ProposedCertificate) -> ExaminedCertificate:
+    rules = current_services().features.migrations.sync_rules
+    try:
+        current = rules.get_changeable(host, proposed.changed_uid)
+    except Conflict as error:
+        return ExaminedCertificate(refusal=str(error))
+    requested = with_further_names(current, proposed.names)
+    refusal = _predict_refusal(requested)
+    try:
+        await rules.require_droppable(host, current, proposed.names)
+    except Conflict as error:
+        refusal = str(error)
+    reason = await rules.explain_uncovered_change(host, current, proposed.names) or _predict_denial(host, requested)
+    return ExaminedCertificate(
+        confirmation_reason=reason,
+        refusal=refusal,
+        needs_route=not reason or _uses_route(requested),
+        other_holders=tuple(await rules.list_other_holders(host, current, proposed.names)),
+    )
+
+
+def _uses_route(certificate: Certificate) -> bool:
+    has_wildcard = any(identifier.wildcard for identifier in certificate.identifiers)
+    return not has_wildcard and current_services().issuers.uses_builtin_http01(certificate)
+
+
+def _predict_refusal(requested: Certificate) -> str:
+    """Return the owner's limit that refuses a request whoever confirms. An approval is no refusal."""
+    return _predict_error(build_administrator_token(requested.owner), requested)
+
+
+def _predict_denial(host: SyncingHost, requested: Certificate) -> str:
+    """Return why the rights of a host's permission don't suffice for a request."""
+    try:
+        caller = current_services().hosts.sync_permissions.get_acting_token(host.token)
+    except AccessDenied as error:
+        return str(error)
+    return _predict_error(caller, requested)
+
+
+def _predict_error(caller: Token, requested: Certificate) -> str:
+    try:
+        with suppress(ApprovalRequired):
+            current_services().certificates.authorization.authorize_certificate(caller, requested)
+    except AcmeManagerError as error:
+        return str(error)
+    return ""

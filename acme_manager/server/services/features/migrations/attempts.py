@@ -1,0 +1,37 @@
+"""Avoids the orders of a migration that would fail, and leaves no trace of a failed order."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest, IssuanceTimedOut, OutcomeUnknown
+from acme_manager.common.util.concurrency import raise_on_timeout
+from acme_manager.domain.access.token import Token
+from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
+from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.preflight.check import PreflightChecker
+from acme_manager.server.services.runtime.jobs import JobRunner
+
+
+async def require_no_dns_fault(preflight: PreflightChecker, caller: Token, params: CertificateParams) -> None:
+    """Raise InvalidRequest if DNS shows that the CA would refuse an authorized request."""
+    faults = await preflight.find_dns_faults(caller, params)
+    if faults.blockers:
+        blocker = faults.blockers[0]
+        raise InvalidRequest(f"{blocker.detail}. Fix: {blocker.remedy}" if blocker.remedy else blocker.detail)
+
+
+async def finish_or_dismiss(jobs: JobRunner, deletion: DeletionService, certificate_id: CertificateId) -> None:
+    """Wait for a running order, and raise its error. The failure is dismissed: the host keeps its old certificate."""
+    timeout_error = IssuanceTimedOut("the CA has not finished the order in time: try again later")
+    try:
+        with raise_on_timeout(MAX_ATTEMPT_DURATION.total_seconds(), timeout_error):
+            return await jobs.wait_until_finished(certificate_id.key)
+    except OutcomeUnknown:
+        raise
+    except AcmeManagerError as error:
+        failure = error
+    with suppress(AcmeManagerError):  # the failed request then stays visible, and a person can dismiss it
+        await deletion.dismiss_failed_request(certificate_id)
+    raise failure

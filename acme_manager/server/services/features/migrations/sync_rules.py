@@ -1,0 +1,205 @@
+"""Decides what a host may do with `sync`: what its permission covers, and which certificates others depend on."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+import attrs
+
+from acme_manager.common.errors import AccessDenied, Conflict
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.access.binding import CertificateBinding
+from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
+from acme_manager.domain.access.token import Token, has_token_expired
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
+from acme_manager.domain.hosts.sharing import is_shareable
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
+from acme_manager.domain.relations import Relation
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.access.tokens.installs import find_bound_certificate
+from acme_manager.server.services.deployments.collector import MonitoredEndpoints
+from acme_manager.server.services.features.migrations.record import is_ordered_by, list_certificate_names
+from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
+from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
+from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.holders import Holder
+from acme_manager.server.services.impact.model import DependentKind
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+@attrs.frozen
+class SyncingHost:
+    """An enrolled host with its current token."""
+
+    name: str
+    token: Token
+
+    def find_binding(self, uid: str) -> CertificateBinding | None:
+        """Return the token's binding to the certificate with a UID."""
+        return next((binding for binding in self.token.bindings if binding.uid == uid), None)
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class SyncRules:
+    """The examination predicts with these rules, and each order, change and deletion checks them again."""
+
+    deps: NodeDeps
+    store: MigrationStore
+    permissions: SyncPermissions
+    impact: ImpactAnalyzer
+    endpoints: MonitoredEndpoints
+    name_verifier: NameVerifier
+
+    def find_installed(self, host: SyncingHost, uid: str) -> Certificate | None:
+        """Return the certificate with a UID, if the host's token is bound to that certificate."""
+        binding = host.find_binding(uid)
+        return find_bound_certificate(self.deps, binding) if binding else None
+
+    def get_changeable(self, host: SyncingHost, uid: str) -> Certificate:
+        """Return an installed certificate that the server can order with other names. Raises Conflict."""
+        certificate = self.find_installed(host, uid)
+        if certificate is None:
+            raise Conflict(
+                "the certificate was deleted, or no install command has given it to this host: run a new install "
+                "command on the host"
+            )
+        if certificate.renewer is not Renewer.SERVER or not is_shareable(certificate):
+            raise Conflict(
+                f"the server doesn't order {shorten_id(certificate.key)} with a key of its own: change the names "
+                "where that certificate is ordered"
+            )
+        return certificate
+
+    def explain_uncovered_names(self, host: SyncingHost, names: Sequence[str]) -> str:
+        """Return why the host's permission doesn't cover a certificate with these names; empty if it does."""
+        try:
+            self.permissions.get_acting_token(host.token)
+        except AccessDenied as error:
+            return str(error)
+        for identifier in map(parse_identifier, names):
+            if identifier.wildcard:
+                return f"the host's permission covers no wildcard, such as {identifier}"
+            if identifier.type is not IdentifierType.DNS:
+                return f"the host's permission covers only DNS names, and not {identifier}"
+        return ""
+
+    async def explain_uncovered_change(self, host: SyncingHost, certificate: Certificate, names: Sequence[str]) -> str:
+        """Return why the host's permission can't give a certificate these names, or (none) delete it; else empty."""
+        reason = self.explain_uncovered_names(host, (*list_certificate_names(certificate), *names))
+        if reason:
+            return reason
+        assert host.token.sync_permission is not None
+        issuer = host.token.sync_permission.issuer
+        title = shorten_id(certificate.key)
+        holders = await self.list_other_holders(host, certificate, names)
+        if holders:
+            return f"{title} is also used by {format_truncated_name_list(holders)}"
+        if not await self._was_ordered_for(host, certificate):
+            return f"{title} was not ordered for this host"
+        if {certificate.issuer, self.deps.state.get_renewal_issuer(certificate)} != {issuer}:
+            return f"the host's permission covers only the issuer '{issuer}', and {title} has another issuer"
+        if certificate.dns_challenge or certificate.http_challenge not in {"", STORED_BUILTIN}:
+            return f"the host's permission covers only the built-in HTTP-01 responder, which {title} doesn't use"
+        return ""
+
+    async def require_droppable(self, host: SyncingHost, certificate: Certificate, names: Sequence[str]) -> None:
+        """Raise Conflict if these names lack a name of a certificate that anything else uses."""
+        dropped = [name for name in list_certificate_names(certificate) if name not in names]
+        holders = await self.list_other_holders(host, certificate, names) if dropped else ()
+        if holders:
+            raise Conflict(
+                f"{format_truncated_name_list(dropped)} can't be dropped, because {shorten_id(certificate.key)} is "
+                f"also used by {format_truncated_name_list(holders)}: edit the certificate on the server instead"
+            )
+
+    def require_covered_order(self, host: SyncingHost, names: Sequence[str]) -> None:
+        """Raise AccessDenied unless the host's permission covers a new certificate with these names."""
+        reason = self.explain_uncovered_names(host, names)
+        if reason:
+            raise AccessDenied(f"a person has to confirm the certificate, because {reason}")
+        self.require_verified(host, names)
+
+    async def list_uncollected(self, host: SyncingHost, certificates: Iterable[Certificate]) -> list[Certificate]:
+        """Return the certificates that an interrupted sync has ordered for the host, and that nothing uses yet."""
+        summaries = await self.store.list_syncs(host.token.id)
+        uncollected = []
+        for certificate in certificates:
+            ordering = [summary for summary in summaries if is_ordered_by(certificate, summary.grant_id)]
+            is_pending = any(
+                selection.issued_uid == certificate.ref.uid and selection.outcome is None
+                for migration in await self.store.read_listed(ordering)
+                for selection in migration.selections
+                if migration.uses_permission
+            )
+            if is_pending and not await self.explain_uncovered_change(host, certificate, ()):
+                uncollected.append(certificate)
+        return uncollected
+
+    def require_verified(self, host: SyncingHost, names: Sequence[str]) -> None:
+        """Raise AccessDenied unless all names were recently seen to reach the host."""
+        unverified = self.name_verifier.list_unverified(host.token.id, names)
+        if unverified:
+            raise AccessDenied(
+                f"the server has not recently verified that {format_truncated_name_list(unverified)} reaches this "
+                f"host: check the DNS records, and run '{SYNC_COMMAND}' again"
+            )
+
+    async def list_other_holders(
+        self, host: SyncingHost, certificate: Certificate, kept_names: Collection[str]
+    ) -> list[str]:
+        """Return what else uses a certificate. An endpoint counts only if a person has added it for a lost name."""
+        holders = [
+            holder
+            for holder in await self.impact.list_holders(certificate)
+            if holder.kind is not DependentKind.ENDPOINT and not self._is_host_itself(host, holder)
+        ]
+        labels = {holder.name for holder in holders if holder.name != host.name}
+        tokens = await self.deps.references.find_records(
+            Relation.TOKEN_BOUND_TO_CERTIFICATE, certificate.ref.uid, self.deps.state.tokens
+        )
+        labels.update(
+            token.enrolled_host if token.enrolled_host not in {"", host.name} else f"the token {token.id}"
+            for token in tokens
+            if token.id != host.token.id
+        )
+        if holders and not labels:
+            labels.add(f"another agent or script named {host.name}")
+        labels.update(
+            f"the monitored endpoint for {status.endpoint.requested_name}"
+            for status in self.endpoints.list_statuses_of_certificate(certificate.key)
+            if status.endpoint.requested_name in set(list_certificate_names(certificate)).difference(kept_names)
+        )
+        return sorted(labels)
+
+    def _is_host_itself(self, host: SyncingHost, holder: Holder) -> bool:
+        """Return True for the host's own report and downloads. Machines with the same name share a report."""
+        if holder.kind is not DependentKind.HOST:
+            return host.token.id in holder.token_ids
+        now = self.deps.clock.now()
+        senders = filter(None, map(self.deps.state.tokens.get, holder.token_ids))
+        return holder.name == host.name and not any(
+            token.id != host.token.id
+            and token.read_access.covers(holder.certificate)
+            and not has_token_expired(token, now)
+            for token in senders
+        )
+
+    async def _was_ordered_for(self, host: SyncingHost, certificate: Certificate) -> bool:
+        """Return True if a certificate has the label of one of the host's migrations.
+
+        Bindings from before format 36 have no grants. The token's origin then names its first migration, and only the
+        stored records name later migrations.
+        """
+        binding = host.token.granted_access.find_binding(certificate)
+        grant_ids = [grant.migration_id for grant in binding.grants] if binding else []
+        if host.token.origin.is_install_command:
+            grant_ids.append(host.token.origin.parent.removeprefix(f"{INSTALL_COMMAND_PARENT} "))
+        if any(is_ordered_by(certificate, grant_id) for grant_id in grant_ids if grant_id):
+            return True
+        summaries = await self.store.list_summaries()
+        ordering = [summary for summary in summaries if is_ordered_by(certificate, summary.grant_id)]
+        return any(migration.token_id == host.token.id for migration in await self.store.read_listed(ordering))

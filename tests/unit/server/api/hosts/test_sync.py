@@ -1,0 +1,326 @@
+"""An enrolled host gets, changes and removes certificates with `sync`, and undoes that."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.common.errors import DomainValidationFailed
+from acme_manager.domain.access.token import Scope
+from acme_manager.domain.cluster import formats
+from acme_manager.server.services.features.migrations import store
+from tests.unit.server.api.audit.helpers import audited, entries
+from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, list_domains, propose, read_json
+from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
+from tests.unit.server.services.harness import MovableClock
+
+
+def list_keys(api):
+    return sorted(api.harness.state.certificates.keys())
+
+
+async def list_alerts(api):
+    return await read_json(await api.client.get("/api/v1/alerts", headers=ADMIN), 200)
+
+
+def fail_orders(api, monkeypatch):
+    async def fail(_order, _challenges, _deadline):
+        raise DomainValidationFailed("status 404")
+
+    monkeypatch.setattr(api.harness.ca, "answer_challenges", fail)
+
+
+async def test_permission_orders_a_new_certificate_in_the_name_of_the_host():
+    async with open_sync_api() as api, audited(api):
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(BLOG)
+        entry_count = len(await entries(api))
+        examination = await host.examine(propose(BLOG))
+        assert (examination["issuer"], examination["has_permission"]) == ("test", True)
+        examined = examination["certificates"][BLOG]
+        assert (examined["confirmation_reason"], examined["refusal"], examined["needs_route"]) == ("", "", True)
+        assert len(await entries(api)) == entry_count
+        assert len(await api.services.features.migrations.store.list_summaries()) == 1
+
+        sync, result = await host.sync(BLOG)
+        assert (result["order"], result["needs_route"], result["uid"]) == ("issued", True, host.uid(BLOG))
+        assert host.list_names() == [[BLOG], [SHOP]]
+        by_host = {entry["action"] for entry in await entries(api) if entry["actor"] == f"token {host.token.id}"}
+        assert by_host >= {"host.sync", "host.order", "certificate.issue"}
+        assert host.token.provenance.enrolled_by == ()
+
+        assert await sync.undo(BLOG) == []
+        assert list_domains(api) == [SHOP]
+
+
+async def test_uncovered_or_unverified_names_cause_no_order_and_hold_back_no_other():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names |= {BLOG, "192.0.2.1"}
+        await host.verify(BLOG, NEWS, SHOP, "192.0.2.1")
+        proposed = [propose(BLOG), propose(NEWS, SHOP), propose("*.example.com"), propose("192.0.2.1")]
+        results = await (await host.submit(*proposed)).order(*(certificate["key"] for certificate in proposed))
+        assert [result["order"] for result in results.values()] == ["issued", "failed", "failed", "failed"]
+        assert "sync' again" in results[NEWS]["error"]
+        assert "covers no wildcard" in results["*.example.com"]["error"]
+        assert "covers only DNS names" in results["192.0.2.1"]["error"]
+        assert list_domains(api) == [BLOG, SHOP]
+
+
+async def test_permission_is_checked_again_at_each_step():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(BLOG)
+        await host.verify(BLOG)
+        sync = await host.submit(propose(BLOG), propose(NEWS))
+        await sync.order(BLOG)
+        await host.change_token(sync_permission=None)
+        await sync.send("orders", 403, keys=[NEWS])
+        await sync.send("token", 403)
+        await host.submit(propose(BLOG), expect=403)
+        examination = await host.examine(propose(NEWS))
+        assert not examination["has_permission"]
+        assert "--allow-sync" in examination["certificates"][NEWS]["confirmation_reason"]
+
+
+async def test_later_sync_collects_the_certificate_of_an_interrupted_sync():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(BLOG)
+        await host.verify(BLOG)
+        await (await host.submit(propose(BLOG))).order(BLOG)
+        await host.sync(BLOG)
+        assert (list_domains(api), host.list_names()) == ([BLOG, SHOP], [[BLOG], [SHOP]])
+
+
+async def test_change_keeps_the_uid_and_renames_after_a_dropped_primary_name():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(WWW)
+        uid = host.uid(SHOP)
+        alerts = await list_alerts(api)
+        addition, result = await host.sync(WWW, SHOP, changed_uid=uid)
+        assert (result["order"], result["uid"], result["entry"]["san"]) == ("issued", uid, WWW)
+        assert host.list_names() == [[SHOP, WWW]]
+
+        drop, result = await host.sync(WWW, changed_uid=uid)
+        assert (result["order"], host.uid(WWW), list_keys(api)) == ("issued", uid, [f"alice/test/{WWW}"])
+        assert host.token.bindings[0].granted_id == f"test/{SHOP}"
+        assert await list_alerts(api) == alerts
+
+        assert await drop.undo(WWW) == []
+        assert (host.list_names(), host.uid(SHOP), list_keys(api)) == ([[SHOP, WWW]], uid, [f"alice/test/{SHOP}"])
+        for _ in range(2):
+            assert await addition.undo(WWW) == []
+        assert (host.list_names(), host.uid(SHOP)) == ([[SHOP]], uid)
+        assert (await addition.order(WWW))[WWW]["order"] == "failed"
+
+
+async def test_new_certificate_does_not_get_the_id_of_the_hosts_files_for_a_renamed_certificate():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, WWW)
+        await host.sync(WWW, changed_uid=host.uid(SHOP))
+        await host.sync(SHOP)
+        assert list_keys(api) == [f"alice/{SHOP}-2", f"alice/test/{WWW}"]
+
+
+@pytest.mark.parametrize("names", [(SHOP, BLOG), (BLOG,)])
+async def test_failed_change_leaves_the_certificate_as_it_was(names, monkeypatch):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(BLOG)
+        before = host.certificates[SHOP]
+        alerts = await list_alerts(api)
+        fail_orders(api, monkeypatch)
+        _, result = await host.sync(*names, changed_uid=before.ref.uid)
+        assert (result["order"], "status 404" in result["error"]) == ("failed", True)
+        assert replace(host.certificates[SHOP], updated_at=before.updated_at) == before
+        assert await list_alerts(api) == alerts
+        assert not api.services.activity.attempts.has_failed_request(before.id)
+        assert api.services.orders.open_orders.get_record(before.id) is None
+
+
+async def test_change_keeps_its_names_after_a_failed_switch_or_a_failed_undo(monkeypatch):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(WWW)
+        sync, _ = await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP))
+        await sync.report("not_migrated", SHOP)
+        fail_orders(api, monkeypatch)
+        (warning,) = await sync.undo(SHOP)
+        assert warning.startswith(f"the certificate keeps the names {SHOP}")
+        assert host.list_names() == [[SHOP, WWW]]
+
+
+async def test_late_undo_needs_a_verification_of_the_names_that_return():
+    clock = MovableClock()
+    async with open_sync_api(clock=clock) as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, WWW)
+        sync, _ = await host.sync(SHOP, changed_uid=host.uid(SHOP))
+        clock.at += timedelta(hours=2)
+        (warning,) = await sync.undo(SHOP)
+        assert f"not recently verified that {WWW}" in warning
+        await host.verify(WWW)
+        assert await sync.undo(SHOP) == []
+        assert host.list_names() == [[SHOP, WWW]]
+
+
+async def test_removal_deletes_the_last_certificate_and_its_undo_restores_the_access():
+    async with open_sync_api() as api, audited(api):
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        other = await SyncingHost.enroll(api, "other", BLOG)
+        before = host.certificates[SHOP]
+        uid = before.ref.uid
+        bindings = host.token.bindings
+        assert (await host.examine(removed=[uid]))["removals"] == {
+            uid: {"certificate_key": before.key, "keep_reason": ""}
+        }
+        sync = await host.submit(removed=[uid])
+        assert (sync.status["state"], sync.status["warnings"]) == ("finished", [])
+        assert (await host.submit(removed=[uid], id=sync.id)).status == sync.status
+        assert (list_domains(api), host.certificates, other.list_names()) == ([BLOG], {}, [[BLOG]])
+        (deletion,) = [entry for entry in await entries(api) if entry["action"] == "certificate.delete"]
+        assert deletion["actor"] == f"token {host.token.id}"
+
+        assert await sync.undo(f"removed:{uid}") == []
+        assert (host.certificates[SHOP].serial, host.token.bindings) == (before.serial, bindings)
+        await host.post("/token/self/release", 204, uids=[uid], host=host.name)
+        await sync.undo(f"removed:{uid}")
+        assert host.certificates == {}
+
+
+async def test_host_without_permission_gives_up_its_access_and_gets_back_no_newer_key():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, permission=None)
+        certificate = host.certificates[SHOP]
+        uid = certificate.ref.uid
+        assert "no permission" in (await host.examine(removed=[uid]))["removals"][uid]["keep_reason"]
+        await host.submit(removed=[uid], uses_permission=False, expect=400)
+        first = await host.submit(removed=[uid])
+        assert (list_domains(api), host.certificates) == ([SHOP], {})
+        assert await first.undo(f"removed:{uid}") == []
+        second = await host.submit(removed=[uid])
+        await api.harness.certificates.renew(certificate.id, "test")
+        (warning,) = await second.undo(f"removed:{uid}")
+        assert ("new version" in warning, host.certificates) == (True, {})
+
+
+async def test_site_moves_with_its_existing_certificate_after_a_confirmation():
+    async with open_sync_api() as api:
+        old_host = await SyncingHost.enroll(api, "old", SHOP, WWW)
+        new_host = await SyncingHost.enroll(api, "new", BLOG)
+        uid = old_host.uid(SHOP)
+        examined = (await new_host.examine(propose(SHOP, WWW)))["certificates"][SHOP]
+        assert examined["existing_key"] == f"alice/test/{SHOP}"
+        _, result = await new_host.sync(SHOP, WWW, is_confirmed=True)
+        assert (result["reused"], new_host.uid(SHOP)) == (True, uid)
+
+        examination = await old_host.examine(propose(SHOP, changed_uid=uid))
+        examined = examination["certificates"][SHOP]
+        assert (examined["other_holders"], "can't be dropped" in examined["refusal"]) == (["new"], True)
+        await old_host.submit(propose(SHOP, changed_uid=uid), uses_permission=False, expect=409)
+        assert (await old_host.examine(removed=[uid]))["removals"][uid]["keep_reason"].endswith("also used by new")
+        await old_host.submit(removed=[uid])
+        assert (old_host.certificates, new_host.uid(SHOP)) == ({}, uid)
+        assert "not ordered for" in (await new_host.examine(removed=[uid]))["removals"][uid]["keep_reason"]
+
+
+async def test_person_sees_and_confirms_the_change_of_a_shared_certificate():
+    async with open_sync_api() as api:
+        first = await SyncingHost.enroll(api, "first", SHOP)
+        second = await SyncingHost.enroll(api, "second", SHOP)
+        change = propose(SHOP, WWW, changed_uid=first.uid(SHOP))
+        examined = (await first.examine(change))["certificates"][SHOP]
+        assert (examined["confirmation_reason"].endswith("also used by second"), examined["refusal"]) == (True, "")
+        sync = await first.submit(change, uses_permission=False)
+        await sync.send("orders", 400, keys=[SHOP])
+        (shown,) = (await sync.review())["certificates"]
+        assert (shown["changes"], shown["added_names"], shown["dropped_names"]) == (f"alice/test/{SHOP}", [WWW], [])
+        await sync.decide("confirm", keys=[SHOP])
+        assert (await sync.order(SHOP))[SHOP]["order"] == "issued"
+        (warning,) = await sync.undo(SHOP)
+        assert ("can't be dropped" in warning, second.list_names()) == (True, [[SHOP, WWW]])
+
+
+async def test_confirmed_change_does_not_overwrite_a_later_edit():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(WWW)
+        sync = await host.submit(propose(SHOP, BLOG, changed_uid=host.uid(SHOP)), uses_permission=False)
+        await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP))
+        await sync.decide("confirm", keys=[SHOP])
+        assert "other names in the meantime" in (await sync.order(SHOP))[SHOP]["error"]
+
+
+async def test_newer_proposal_replaces_the_open_proposal():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, permission=None)
+        other = await SyncingHost.enroll(api, "other", WWW)
+        of_other = await other.submit(propose(NEWS), uses_permission=False)
+        older = await host.submit(propose(BLOG), uses_permission=False)
+        newer = await host.submit(propose(NEWS), uses_permission=False)
+        await host.submit(propose(BLOG), uses_permission=False, id=older.id)
+        states = [(await sync.review())["state"] for sync in (older, newer, of_other)]
+        assert states == ["declined", "proposed", "proposed"]
+
+
+async def test_id_of_a_sync_belongs_to_one_request():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        other = await SyncingHost.enroll(api, "other", WWW)
+        await host.post("/invitation/migration/status", 404, id="1" * 32, secret="s" * 32)
+        sync = await host.submit(propose(BLOG), id="1" * 32)
+        await sync.send("status")
+        await host.submit(propose(NEWS), id=sync.id, expect=409)
+        await other.submit(propose(BLOG), id=sync.id, expect=409)
+        await host.submit(propose(BLOG), id="../1", expect=400)
+        await host.submit(expect=400)
+        await host.submit(propose(SHOP, changed_uid=host.uid(SHOP)), removed=[host.uid(SHOP)], expect=400)
+        sync.bearer = other.bearer
+        await sync.send("token", 409)
+
+
+async def test_number_of_syncs_is_limited(monkeypatch):
+    monkeypatch.setattr(store, "MAX_SYNCS_PER_HOUR", 2)
+    monkeypatch.setattr(store, "MAX_STORED_SYNCS", 2)
+    clock = MovableClock()
+    async with open_sync_api(clock=clock) as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        oldest = await host.submit(propose(BLOG))
+        clock.at += timedelta(minutes=1)
+        second = await host.submit(propose(BLOG))
+        await host.submit(propose(BLOG), expect=429)
+        clock.at += timedelta(hours=1)
+        await host.submit(propose(BLOG))
+        await oldest.send("status", 404)
+        await second.send("status")
+
+
+async def test_only_the_enrolled_host_can_sync():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        await SyncingHost(api, "clone", host.bearer).submit(propose(BLOG), expect=409)
+        bearer = api.token(Scope.READ, machine="agent")["Authorization"].removeprefix("Bearer ")
+        await SyncingHost(api, "web", bearer).submit(propose(BLOG), uses_permission=False, expect=403)
+
+
+async def test_sync_stores_nothing_while_versions_mix(monkeypatch):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, permission=None)
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.SITE_SYNC - 1)
+        assert (await host.examine())["issuer"] == "test"
+        sync = await host.submit(propose(BLOG), uses_permission=False, expect=409)
+        await sync.send("status", 404)
+
+
+async def test_certificate_of_an_expired_migration_without_grants_counts_as_ordered_for_the_host():
+    clock = MovableClock()
+    async with open_sync_api(clock=clock) as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        await api.harness.tokens.change_grants(host.token.id, lambda binding: binding.with_grants(()))
+        clock.at += timedelta(days=31)
+        uid = host.uid(SHOP)
+        assert (await host.examine(removed=[uid]))["removals"][uid]["keep_reason"] == ""
