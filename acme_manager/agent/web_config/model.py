@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -84,6 +84,13 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:
     """Return the arguments of all directives with a name, which is given in lower case."""
     return [word for directive in directives if directive.name == name for word in directive.words[1:]]
+
+
+def walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:
+    """Yield each directive, followed by its descendants."""
+    for directive in directives:
+        yield directive
+        yield from walk_directives(directive.children)
 
 
 def split_host_and_port(address: str, default_port: int) -> tuple[str, int]:

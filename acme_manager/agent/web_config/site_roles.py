@@ -6,10 +6,13 @@ import re
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 
-from acme_manager.agent.web_config.model import Directive, list_arguments
+from acme_manager.agent.web_config.model import Directive, list_arguments, walk_directives
 
 _NAME_DIRECTIVES = ("server_name", "servername", "serveralias")
 _HTTPS_HOST = re.compile(r"https://(?:([\w.-]+)|[$%]\{?(?:host|http_host|server_name)\b)", re.IGNORECASE)
+_REDIRECT_DIRECTIVES = frozenset(
+    {"return", "rewrite", "rewriterule", "redirect", "redirectmatch", "redirectpermanent", "redirecttemp"}
+)
 _ANY_PATH = re.compile(r"\^?/?\??(?:\(?/?\.[*?]?\)?\$?)?")
 _SCHEME_CONDITION = re.compile(r"https|scheme|port\}", re.IGNORECASE)
 _LEADING_COMMENTS = re.compile(r"(?:\s*+#.*)*")
@@ -76,6 +79,13 @@ def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:
                 if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
                     return True
     return False
+
+
+def has_redirect_to_own_name(block: Directive, names: Collection[str]) -> bool:
+    """Return True if a site redirects any request to one of its own names, with the fixed scheme `http` or `https`."""
+    redirects = (directive for directive in walk_directives(block.children) if directive.name in _REDIRECT_DIRECTIVES)
+    words = (word for directive in redirects for word in directive.words[1:])
+    return any(_leads_to_own_name(word.replace("http://", "https://", 1), names) for word in words)
 
 
 def has_fixed_http_scheme(block: Directive) -> bool:

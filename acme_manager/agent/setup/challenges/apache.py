@@ -40,10 +40,6 @@ _ROUTE_FOLDER = Path("/etc/acme-manager-apache")  # a relative path would start 
 ROUTE_LINES: Sequence[str] = (f"IncludeOptional {_ROUTE_FOLDER / ROUTE_FILE_PATTERN}",)
 _RELAY_URL = f"http://{RELAY_UPSTREAM}{ACME_CHALLENGE_PATH}"
 _IS_CHALLENGE = f"%{{REQUEST_URI}} =~ m#^{CHALLENGE_PATTERN}$#"
-_REWRITE_MODULE_WARNING = (
-    "Warning: the challenge route needs Apache's module `rewrite`. Enabling that module also activates the rules "
-    "inside `<IfModule mod_rewrite.c>` in all sites and `.htaccess` files. Check your sites if they have such rules."
-)
 _RULES = f"""\
 <IfModule mod_rewrite.c>
 <IfModule mod_proxy_http.c>
@@ -112,7 +108,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     if set(request.add) - set(placement.left_out):
         placement.modules = apache.list_modules_to_enable(_MODULES)
     if "rewrite" in placement.modules:
-        placement.warnings.append(_REWRITE_MODULE_WARNING)
+        placement.warnings.append(apache.REWRITE_MODULE_WARNING.format(purpose="the challenge route"))
     return placement
 
 

@@ -38,6 +38,7 @@ class Binding:
     web_servers: Sequence[WebServerDriver | None] = ()
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
+    redirects_to_https: bool = False  # only in the sites that get TLS with this change
     order: CertificateOrder | None = None
 
 

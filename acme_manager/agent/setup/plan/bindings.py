@@ -72,6 +72,7 @@ def _plan_binding(facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwit
     options = SwitchOptions(
         replaces_exact=binding.replaces_exact,
         replaces_other_key_type=binding.replaces_other_key_type,
+        redirects_to_https=binding.redirects_to_https,
         dropped_names=order.dropped_names if order else (),
     )
     switches = list[SiteSwitch]()

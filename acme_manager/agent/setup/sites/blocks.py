@@ -18,7 +18,7 @@ from acme_manager.agent.setup.web_servers.routing import Address
 from acme_manager.agent.web_config import apache as apache_config
 from acme_manager.agent.web_config import nginx as nginx_config
 from acme_manager.agent.web_config.haproxy import parse_haproxy_config, parse_lines
-from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_PORT, Directive, WebConfigUnreadable
+from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_PORT, Directive, WebConfigUnreadable, walk_directives
 
 Endpoint = tuple[Address, str]
 """An address with a name. The name is empty for a site that lists no names."""
@@ -117,7 +117,7 @@ def _parse_nginx(path: Path, text: str) -> Iterator[SiteBlock]:
 
 
 def _parse_apache(path: Path, text: str) -> Iterator[SiteBlock]:
-    for block in apache.walk_directives(apache_config.parse_apache_config(text, path)):
+    for block in walk_directives(apache_config.parse_apache_config(text, path)):
         if block.name == "virtualhost":
             children = [_trim(child, text) for child in block.children]
             yield SiteBlock(

@@ -30,6 +30,8 @@ from acme_manager.agent.setup.web_servers.change import (
     apply_replacements,
     explain_generated_file,
 )
+from acme_manager.agent.setup.web_servers.redirects import plan_redirect_removal
+from acme_manager.agent.web_config.model import HTTPS_PORT
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
@@ -68,17 +70,37 @@ class _Match(enum.IntEnum):
 def plan_site_restoration(facts: SiteFacts, commands: Sequence[SiteOriginals]) -> SiteRestoration:
     """Return what reverts these commands, most recent first. Sites that no command explains stay as they are."""
     configuration = _Configuration(facts.web_server, facts.texts)
+    endpoints_before = [endpoint for site in configuration.list_sites() for endpoint in site.endpoints]
     refusals: list[str] = []
     for index, command in enumerate(commands):
         reversal = _Reversal(facts, configuration, command, commands[index + 1 :])
         reversal.run()
         refusals += reversal.refusals
+    added = (endpoint for command in commands for change in command.changed for endpoint in change.new_endpoints)
+    deleted = (endpoint for command in commands for site in command.deleted for endpoint in site.original.endpoints)
+    _remove_stranded_redirects(configuration, _select_https_names([*endpoints_before, *added, *deleted]))
     edits = [
         ConfigFileEdit(path=path, before=facts.texts.get(path, ""), after=text)
         for path, text in configuration.texts.items()
         if text != facts.texts.get(path, "")
     ]
     return SiteRestoration(edits=edits, refusals=list(dict.fromkeys(refusals)))
+
+
+def _remove_stranded_redirects(configuration: _Configuration, former_https_names: set[str]) -> None:
+    """Delete the redirect to HTTPS from each site with a name that has lost HTTPS, even if the redirect was edited."""
+    sites = configuration.list_sites()
+    lost_names = former_https_names - _select_https_names(_count_endpoints(sites))
+    replacements = defaultdict[Path, list[Replacement]](list)
+    for site in sites:
+        if any(name in lost_names for _, name in site.endpoints):
+            replacements[site.block.path] += plan_redirect_removal(site.file_text, site.block)
+    for path, deletions in replacements.items():
+        configuration.update({path: apply_replacements(configuration.texts[path], deletions)})
+
+
+def _select_https_names(endpoints: Iterable[Endpoint]) -> set[str]:
+    return {name for (_, port), name in endpoints if port == HTTPS_PORT}
 
 
 class _Configuration:

@@ -30,6 +30,7 @@ from acme_manager.agent.setup.web_servers.key_types import (
 )
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
+from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import WebConfigUnreadable
@@ -49,6 +50,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
+    redirects_to_https: bool = False
     dropped_names: Collection[str] = ()
 
 
@@ -113,6 +115,7 @@ def plan_site_switch(
         installed_files=enrolled.files,
         replaces_exact=options.replaces_exact,
         replaces_other_key_type=options.replaces_other_key_type,
+        redirects_to_https=options.redirects_to_https and not enrollment.staging,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
     )
@@ -137,6 +140,8 @@ def plan_site_switch(
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
         *(describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
     ]
+    if options.redirects_to_https and enrollment.staging and any(outcome.gains_site for outcome in change.outcomes):
+        notes.append(describe_missing_redirect(new.names, "browsers reject the certificates of a staging CA"))
     if is_superseded_hook(enrolled.hook, server):
         notes.append(f"The certificate's reload command changes: {enrolled.hook} -> {hook}")
         plan = replace(plan, replaced_hook=enrolled.hook)

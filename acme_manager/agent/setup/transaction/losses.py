@@ -44,6 +44,8 @@ class VisitComparer:
         had_loop = _is_loop(plain_url if outcome.gains_site else url, self._pages_before)
         if _is_loop(url, self._pages_after) and not had_loop:
             return f"the site redirects in a loop ({after.response})"
+        if outcome.changes_redirect and after.status:  # the redirect may have hidden an error of the site
+            return ""
         if outcome.gains_site and not outcome.was_covered:  # another name's site has answered before, or none
             plain = self._pages_before.get(plain_url, Visit())
             is_comparable = plain.status < _MIN_REDIRECT_STATUS and after.status != before.status
@@ -100,8 +102,9 @@ class VisitComparer:
         if before.is_redirect and before.location == after.location:
             return ""
         gains_https = any(other.name == outcome.name and other.before != other.after for other in self._after)
-        if gains_https and not outcome.has_tls and _normalize_url(after.location) == f"https://{outcome.name}/":
-            return ""  # Caddy adds this redirect
+        is_planned = outcome.changes_redirect or (gains_https and not outcome.has_tls)  # Caddy adds this redirect
+        if is_planned and _normalize_url(after.location) == f"https://{outcome.name}/":
+            return ""
         return f"clients get {after.response} instead of {before.response}"
 
     def find_serving_error(self, outcome: NameOutcome, installed: LeafCertificate) -> str:
@@ -128,7 +131,7 @@ class VisitComparer:
             yield "the site serves another certificate than planned"
         if outcome.gains_site and after.location.startswith("http://"):
             yield f"the new HTTPS site redirects to {after.location}: change that redirect to https://"
-        if outcome.gains_site or outcome.is_new_address or _is_planned_fallthrough(outcome):
+        if outcome.gains_site or outcome.is_new_address or outcome.changes_redirect or _is_planned_fallthrough(outcome):
             return
         for key_type in self._list_lost_key_types(outcome):
             if all(file.algorithm != key_type for file in outcome.before):  # otherwise, the plan has announced this

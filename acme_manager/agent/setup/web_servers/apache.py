@@ -23,6 +23,11 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
+from acme_manager.agent.setup.web_servers.redirects import (
+    RedirectPlanner,
+    describe_missing_redirect,
+    read_redirected_names,
+)
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
 from acme_manager.agent.web_config.apache import (
@@ -44,9 +49,11 @@ from acme_manager.agent.web_config.model import (
     Directive,
     list_arguments,
     split_host_and_port,
+    walk_directives,
 )
 from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import APACHE
 
 _Result = TypeVar("_Result")
@@ -59,6 +66,10 @@ _EXPORTED_VARIABLE = re.compile(r"""^export (\w+)=["']?([^\s"']*)""", re.MULTILI
 _ASSUME_SSL_MODULE = "LoadModule ssl_module"  # the change enables the module, and with it the sites that depend on it
 _NAME_DIRECTIVES = frozenset({"servername", "serveralias"})
 _FILE_DIRECTIVES = frozenset({"sslcertificatefile", "sslcertificatekeyfile", "sslcertificatechainfile"})
+REWRITE_MODULE_WARNING = (
+    "Warning: {purpose} needs Apache's module `rewrite`. Enabling that module also activates the rules "
+    "inside `<IfModule mod_rewrite.c>` in all sites and `.htaccess` files. Check your sites if they have such rules."
+)
 
 
 def _get_config_folder() -> Path:
@@ -129,6 +140,7 @@ def list_editable_sites(
             inherited_name=find_inherited_name(directives) if inherits_name else "",
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_apache_https_redirect(block, names),
+            redirected_names=read_redirected_names(text, block, names),
             obstacle=obstacle,
         )
         sites.append(site)
@@ -176,7 +188,50 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         for path, replacement in editor.list_replacements(edit):
             replacements[path].append(replacement)
     modules = list_modules_to_enable(["ssl"]) if edits or change.previous else []
-    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), modules=modules)
+    redirects, redirect_warnings = RedirectPlanner(sites, directives, new, edits).plan(change.left_out)
+    warnings = [*change.warnings, *redirect_warnings]
+    try:
+        modules = [*modules, *(list_modules_to_enable(["rewrite"]) if redirects else ())]
+    except WebServerRefused as refusal:
+        warnings += (describe_missing_redirect(redirect.names, str(refusal)) for redirect in redirects)
+        redirects = ()
+    for redirect in redirects:
+        block = redirect.site.block
+        replacements[block.path].append(redirect.plan_replacement(files.read_text(block.path), block, _format_redirect))
+        warnings.append(redirect.note)
+    if "rewrite" in modules:
+        warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
+    return msgspec.structs.replace(
+        change, edits=build_file_edits(files, replacements), modules=modules, warnings=warnings
+    )
+
+
+def _format_redirect(names_pattern: str) -> Sequence[str]:
+    """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS.
+
+    Unlike a conditional `Redirect`, a rewrite rule applies before a site asks for a password. The engine is switched on
+    only for the redirected requests, because it would activate the site's disabled rules. The path is taken from the
+    request line, which keeps its encoding.
+    """
+    challenges = ACME_CHALLENGE_PATH.replace(".", "[.]")
+    conditions = [
+        f"%{{SERVER_PORT}} -eq {HTTP_PORT}",
+        "%{HTTP:X-Forwarded-Proto} in {'', 'http'}",
+        f"%{{THE_REQUEST}} =~ m#^[A-Z]+ (?!{challenges})/#",
+        *([f"%{{SERVER_NAME}} =~ m#^({names_pattern})$#"] if names_pattern else []),
+    ]
+    expression = " && ".join(conditions)
+    return [
+        "<IfModule mod_rewrite.c>",
+        f"    <If \"%{{HTTPS}} == 'off' && {expression}\">",
+        "        RewriteEngine on",
+        "    </If>",
+        "    RewriteCond %{HTTPS} =off",
+        f'    RewriteCond expr "{expression}"',
+        '    RewriteCond %{THE_REQUEST} "^[A-Z]+ ([^? ]+)"',
+        "    RewriteRule ^ https://%{SERVER_NAME}%1 [R=301,NE,END]",
+        "</IfModule>",
+    ]
 
 
 def list_modules_to_enable(names: Sequence[str]) -> Sequence[str]:
@@ -297,13 +352,6 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
                 if rest != included:
                     replacements.append(Replacement(directive.start, directive.end, rest))
         return apply_replacements(text, replacements)
-
-
-def walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:
-    """Yield each directive, followed by its descendants."""
-    for directive in directives:
-        yield directive
-        yield from walk_directives(directive.children)
 
 
 @lru_cache(maxsize=2)  # one file may have all virtual hosts

@@ -21,6 +21,7 @@ from acme_manager.agent.setup.web_servers.change import (
     merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, Listener, sort_by_client_preference
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -269,7 +270,9 @@ def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCerti
         options = "".join(_SOCKET_OPTION.findall(" ".join(bind.words)))
         line = f"\n{margin}bind {','.join(f'{host}:{HTTPS_PORT}' for host in hosts)}{options} ssl crt {new.file}"
         replacements.append(Replacement(bind.end, bind.end, line))
-    return WebServerConfigChange(edits=build_file_edits(files, {CONFIG: replacements}))
+    reason = "a frontend of HAProxy has no list of its names. Add an `http-request redirect scheme https` rule yourself"
+    warnings = [describe_missing_redirect(new.names, reason)] if new.redirects_to_https else []
+    return WebServerConfigChange(edits=build_file_edits(files, {CONFIG: replacements}), warnings=warnings)
 
 
 def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence[SiteCertificate]:

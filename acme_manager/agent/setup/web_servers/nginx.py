@@ -22,6 +22,7 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
+from acme_manager.agent.setup.web_servers.redirects import RedirectPlanner, read_redirected_names
 from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
@@ -50,6 +51,7 @@ from acme_manager.agent.web_config.nginx import (
 )
 from acme_manager.agent.web_config.site_roles import is_catch_all, is_nginx_https_redirect
 from acme_manager.common.installation.host_commands import run_host_command
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import NGINX
 
 _DEFAULT_PREFIX = "/usr/local/nginx"
@@ -120,6 +122,7 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
             proxy_addresses=[address for address in listens if "proxy_protocol" in listens[address]],
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_nginx_https_redirect(block, names),
+            redirected_names=read_redirected_names(files.read_text(block.path), block, names),
             obstacle=obstacle,
         )
         sites.append(site)
@@ -171,12 +174,33 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
         texts[edit.site] = _BlockEditor(files, main_file.parent, http, edit).render(pairs)
     for address, site in _find_overtaken_defaults(sites, edits):
-        text = texts.get(site) or files.read_text(site.block.path)[site.block.start : site.block.end]
-        texts[site] = _declare_default(text, site.block.path, address)
+        texts[site] = _declare_default(texts.get(site) or _read_block(files, site), site.block.path, address)
+    redirects, warnings = RedirectPlanner(sites, http, new, edits).plan(change.left_out)
+    for redirect in redirects:
+        text = texts.get(redirect.site) or _read_block(files, redirect.site)
+        block = parse_nginx_config(text, redirect.site.block.path)[0]
+        texts[redirect.site] = apply_replacements(text, [redirect.plan_replacement(text, block, _format_redirect)])
     replacements = defaultdict(list)
     for site, text in texts.items():
         replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
-    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements))
+    warnings = [*change.warnings, *(redirect.note for redirect in redirects), *warnings]
+    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), warnings=warnings)
+
+
+def _read_block(files: ConfigFiles, site: EditableSite) -> str:
+    return files.read_text(site.block.path)[site.block.start : site.block.end]
+
+
+def _format_redirect(names_pattern: str) -> Sequence[str]:
+    """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS."""
+    host = f"({names_pattern})" if names_pattern else "[^/]+"
+    challenges = ACME_CHALLENGE_PATH.removeprefix("/").replace(".", "[.]")
+    return [
+        'set $acme_manager_request "$server_port $http_x_forwarded_proto $host$request_uri";',
+        f'if ($acme_manager_request ~ "^{HTTP_PORT} (http)? {host}/(?!{challenges})") {{',
+        "    return 301 https://$host$request_uri;",
+        "}",
+    ]
 
 
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:
@@ -215,7 +239,7 @@ class _BlockEditor(msgspec.Struct, frozen=True):
     def render(self, pairs: Sequence[Sequence[str]]) -> str:
         """Return the edited block, followed by its copy if the edit needs a copy. Raises WebServerRefused."""
         site = self.edit.site
-        original = self.files.read_text(site.block.path)[site.block.start : site.block.end]
+        original = _read_block(self.files, site)
         text = original
         if self.edit.site_names != site.names:
             text = self._set_directives(text, "server_name", [self._spell_names(self.edit.site_names)])

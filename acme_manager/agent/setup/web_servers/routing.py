@@ -30,6 +30,7 @@ class Listener(msgspec.Struct, frozen=True):
     has_tls: bool = True
     proxy_protocol: bool = False
     strict_sni: bool = False  # a name without a certificate gets a refused handshake
+    redirected_names: frozenset[str] = frozenset()  # that the agent's redirect sends to HTTPS
     site_files: Sequence[tuple[Sequence[str], Path]] = ()  # the names and the file of each site
 
 
@@ -52,6 +53,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     is_new_address: bool = False
     gains_site: bool = False  # the name's site on port 80 gets this address
     loses_site: bool = False
+    changes_redirect: bool = False  # the name gains or loses the agent's redirect to HTTPS
 
     @property
     def was_covered(self) -> bool:
@@ -98,6 +100,7 @@ def compare_listeners(
             names |= configured
         added_names = (listener.site_names - previous.site_names) & plain_names
         removed_names = previous.site_names - listener.site_names
+        changed_redirects = previous.redirected_names ^ listener.redirected_names
         for name in sorted({*names, UNKNOWN_NAME}):
             outcome = NameOutcome(
                 name=name,
@@ -113,6 +116,7 @@ def compare_listeners(
                 is_new_address=previous is _NO_LISTENER,
                 gains_site=name in added_names,
                 loses_site=listener is _NO_LISTENER or name in removed_names,
+                changes_redirect=is_name_covered(changed_redirects, name),
             )
             outcomes.append(outcome)
     return outcomes

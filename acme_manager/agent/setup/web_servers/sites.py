@@ -27,6 +27,7 @@ class EditableSite(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     inherited_name: str = ""
     is_catch_all: bool = False  # has content for names that the site does not list
     redirects_to_https: bool = False  # with TLS, the site would redirect to itself
+    redirected_names: Sequence[str] = ()  # for which the agent has added a redirect from port 80 to HTTPS
     obstacle: str = ""  # why the site can't be edited
 
 
@@ -100,7 +101,8 @@ def build_site_listeners(
             site_files=[(site.names, site.block.path) for site in group],
         )
         if address in group[0].http_addresses:
-            listeners[address] = build_listener(site_names, has_tls=False)
+            redirected_names = frozenset(name for site in group for name in site.redirected_names)
+            listeners[address] = build_listener(site_names, has_tls=False, redirected_names=redirected_names)
             continue
         default = find_default_site(group, address)
         has_default = first_is_default or address in default.default_addresses

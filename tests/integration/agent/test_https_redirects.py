@@ -1,0 +1,251 @@
+"""A site of a real nginx or Apache gets the redirect to HTTPS together with TLS, and loses both together."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import attrs
+import httpx
+import pytest
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.sites import switching
+from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
+from acme_manager.agent.setup.sites.restore import plan_site_restoration
+from acme_manager.agent.setup.transaction import comparison
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
+from acme_manager.agent.setup.web_server_facts import WebServerFacts
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
+from acme_manager.domain.certificates.client_validation import TrustStore
+from tests.integration.agent.routed_host import APACHE_MODULES, CHALLENGE, OTHER_CHALLENGE, Host, get, write_edits
+from tests.support.loopback_address import ADDRESS
+from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.self_signed import write_certificate
+from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
+
+NEW = "new.example.test"
+WWW = "www.new.example.test"
+DEFAULT = "default.example.test"
+MARKER = "acme-manager redirect"
+NGINX = """user root;
+pid FOLDER/pid;
+events {}
+http {
+access_log off;
+client_body_temp_path FOLDER/client_body;
+proxy_temp_path FOLDER/proxy;
+fastcgi_temp_path FOLDER/fastcgi;
+uwsgi_temp_path FOLDER/uwsgi;
+scgi_temp_path FOLDER/scgi;
+server { listen 127.0.0.1:PORT; }
+server { listen ADDRESS:80; server_name default.example.test; root FOLDER; }
+server {
+    listen ADDRESS:80;
+    server_name new.example.test;
+    root FOLDER;
+    location /private { auth_basic private; auth_basic_user_file /dev/null; }
+}
+}
+"""
+APACHE = """ServerName a
+PidFile FOLDER/pid
+ErrorLog /dev/stderr
+Listen 127.0.0.1:PORT
+Listen ADDRESS:80
+<VirtualHost ADDRESS:80>
+    ServerName default.example.test
+    DocumentRoot FOLDER
+</VirtualHost>
+<VirtualHost ADDRESS:80>
+    ServerName new.example.test
+    DocumentRoot FOLDER
+    RewriteRule ^ /disabled [R]
+    <Location /private>
+        AuthType Basic
+        AuthName private
+        Require valid-user
+    </Location>
+</VirtualHost>
+Listen ADDRESS:443
+"""
+REMOTE_IP_LINES = "LoadModule remoteip_module /usr/lib/apache2/modules/mod_remoteip.so\nRemoteIPHeader X-Real-IP"
+CONFIGS = {"nginx": NGINX, "apache2": APACHE_MODULES + APACHE}
+each_web_server = pytest.mark.parametrize("kind", CONFIGS)
+
+
+class RedirectingHost(Host):
+    def __init__(self, kind, folder, monkeypatch, old="", new=""):
+        super().__init__(kind, folder, monkeypatch, CONFIGS[kind].replace(old, new))
+        self.file = folder / "agent/new.pem"
+        self.places = AgentInstallation(folder)
+        (folder / "page").write_text("content")
+
+    def plan(self, *names, redirects=True):
+        write_certificate(self.file, "ECDSA", names)
+        new = attrs.evolve(self.server.describe(self.file, "ECDSA", names), redirects_to_https=redirects)
+        return self.driver.plan_change(new)
+
+    def apply(self, change):
+        apply_recorded_edits(self.places, get_web_server_name(self.driver), change.edits, [str(self.file)])
+
+    def edit(self, old, new):
+        text = self.server.config.read_text()
+        assert old in text
+        self.server.config.write_text(text.replace(old, new))
+
+    def add_name(self, site_name, name):
+        if self.server.kind == "nginx":
+            self.edit(f"server_name {site_name}", f"server_name {site_name} {name}")
+        else:
+            self.edit(f"ServerName {site_name}\n", f"ServerName {site_name}\nServerAlias {name}\n")
+
+    def plan_undo(self):
+        commands = [read_originals(record) for record in Journal(self.places).list_changes()]
+        restoration = plan_site_restoration(read_site_facts(get_web_server_name(self.driver), commands, ()), commands)
+        assert not restoration.refusals
+        return WebServerFacts(self.places).predict_restoration(self.driver, restoration.edits)
+
+
+async def get_location(name, path="/page", **headers):
+    """Return the target of the redirect on port 80, or else the status."""
+    transport = httpx.AsyncHTTPTransport(retries=5)
+    async with httpx.AsyncClient(transport=transport, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
+        response = await client.get(f"http://{ADDRESS}{path}", headers={"Host": name, **headers})
+    return response.headers["Location"] if response.status_code == 301 else response.status_code
+
+
+@each_web_server
+@pytest.mark.parametrize("is_route_first", [True, False])
+async def test_redirect_keeps_the_url_and_spares_challenges_and_proxies(kind, is_route_first, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.change_routes(add=[NEW] if is_route_first else [])
+    change = host.plan(NEW)
+    assert f"HTTP requests for {NEW} will be redirected" in change.warnings[0]
+    host.apply(change)
+    assert not host.plan(NEW).edits
+    host.change_routes(add=[NEW])
+    host.add_name(NEW, WWW)
+    async with host.running():
+        for path in ("/", "/private", "/a%20b%3Fc%0D%0A%C3%A4?d=e%26f&g=%3F"):
+            assert await get_location(NEW, path) == f"https://{NEW}{path}"
+        assert await get("http", NEW, "/page") == (200, "content")
+        assert await get_location(NEW, **{"X-Forwarded-Proto": "https"}) == 200
+        assert await get_location(NEW, **{"X-Forwarded-Proto": "http"}) == f"https://{NEW}/page"
+        assert await get_location(WWW.upper()) == f"https://{WWW}/page"
+        assert await get_location(DEFAULT) == 200
+        assert await get_location(WWW, CHALLENGE) == 200
+        assert await get_location(WWW, f"{OTHER_CHALLENGE}?acme-manager=pass") == 200
+
+
+@each_web_server
+async def test_default_site_redirects_only_the_names_that_have_the_certificate(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(DEFAULT))
+    host.add_name(DEFAULT, WWW)
+    async with host.running():
+        assert await get_location(DEFAULT) == f"https://{DEFAULT}/page"
+        assert [await get_location(name) for name in (WWW, ADDRESS, f"x{DEFAULT}")] == [200, 200, 200]
+    host.apply(host.plan(DEFAULT, WWW, redirects=False))
+    async with host.running():
+        assert [await get_location(name) for name in (WWW, ADDRESS)] == [f"https://{WWW}/page", 200]
+    host.edit("/private", "/secret")
+    write_edits(host.plan_undo().edits)
+    async with host.running():
+        assert [await get_location(name) for name in (DEFAULT, WWW)] == [200, 200]
+    assert MARKER not in host.server.config.read_text()
+
+
+@each_web_server
+def test_name_without_the_certificate_is_not_redirected(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.add_name(NEW, WWW)
+    assert [outcome.name for outcome in host.plan(NEW).outcomes if outcome.changes_redirect] == [NEW]
+
+
+@each_web_server
+@pytest.mark.parametrize("later_edit", ["nothing", "site", "redirect"])
+def test_undo_removes_the_redirect_also_after_edits(kind, later_edit, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(NEW))
+    expected = host.original
+    if later_edit == "site":
+        host.edit("/private", "/secret")
+        expected = expected.replace("/private", "/secret")
+    elif later_edit == "redirect":
+        host.edit("301", "308")
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text() == expected
+
+
+@each_web_server
+def test_site_gets_no_redirect_unasked_or_if_it_already_has_tls(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(NEW, redirects=False))
+    host.file = tmp_path / "agent/other.pem"
+    host.apply(host.plan(NEW))
+    assert "other.pem" in host.server.config.read_text()
+    assert MARKER not in host.server.config.read_text()
+
+
+@pytest.mark.parametrize(
+    ("kind", "old", "new", "reason"),
+    [
+        ("nginx", "access_log off;", "set_real_ip_from 192.0.2.0/24;", "behind a proxy"),
+        ("nginx", "ADDRESS:80", "ADDRESS:80 proxy_protocol", "behind a proxy"),
+        ("nginx", "ADDRESS:80", "127.0.0.1:80", "behind a proxy"),
+        ("nginx", "auth_basic private;", "return 301 http://$host/;", "its own redirect"),
+        ("nginx", "name new.example.test", "name new.example.test ~^(a+)[.]test$", "regular expression"),
+        ("apache2", "ServerName a", f"ServerName a\n{REMOTE_IP_LINES}", "behind a proxy"),
+        ("apache2", "AuthName private", "Redirect https://new.example.test/login", "its own redirect"),
+        ("apache2", "LoadModule rewrite", "# LoadModule rewrite", "has not loaded the modules rewrite"),
+    ],
+)
+def test_site_where_a_redirect_is_unsafe_gets_tls_and_a_warning(kind, old, new, reason, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch, old, new)
+    monkeypatch.setattr("acme_manager.agent.setup.web_servers.apache.find_executable", lambda _name: None)
+    host.server.config.write_text(host.original.replace("RewriteRule", "# RewriteRule"))  # needs its module
+    change = host.plan(NEW)
+    (warning,) = change.warnings
+    assert f"no redirect to HTTPS is added for {NEW}" in warning
+    assert reason in warning
+    assert host.file in change.served_files
+    assert MARKER not in change.edits[0].after
+
+
+@pytest.mark.parametrize(("kind", "page"), [("nginx", "index.html"), ("nginx", "other"), ("apache2", "other")])
+async def test_comparison_accepts_the_redirect_and_its_undo(kind, page, tmp_path, monkeypatch):
+    """Without an index, the start page has an error status, which the redirect hides."""
+    (tmp_path / page).touch()
+    monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+
+    async def compare(change, apply, new_files):
+        with defer_interruption() as interruption:
+            sites = comparison.SiteComparison(change.outcomes, (), TrustStore(()), interruption, new_files=new_files)
+            async with host.running():
+                await get_location(NEW)
+                await sites.record_baseline()
+            apply(change)
+            async with host.running():
+                await get_location(NEW)
+                result = await sites.compare()
+        assert (result.losses, result.differences) == ([], [])
+
+    await compare(host.plan(NEW), host.apply, [host.file])
+    await compare(host.plan_undo(), lambda change: write_edits(change.edits), [])
+
+
+@pytest.mark.parametrize(("is_staging", "note"), [(False, "will be redirected to HTTPS"), (True, "of a staging CA")])
+def test_switch_announces_the_redirect_and_omits_it_for_a_staging_ca(is_staging, note, tmp_path, monkeypatch):
+    host = RedirectingHost("nginx", tmp_path, monkeypatch)
+    monkeypatch.setattr(switching, "SYSTEMD_RUNTIME_DIR", tmp_path / "missing")
+    monkeypatch.setattr(switching, "require_main_file_in_use", lambda _server: None)
+    monkeypatch.setattr(switching, "require_ports_available", lambda *_: None)
+    enrollment = HostEnrollment("alice", [NEW], {"issuer": "test", "domain": NEW}, "", staging=is_staging)
+    entry = Mock(identity=f"test/{NEW}", files=(), hook="", list_displaced_files=lambda *_: ())
+    options = switching.SwitchOptions(redirects_to_https=True)
+    switch = switching.plan_site_switch(host.driver, enrollment, entry, host.places, options, ())
+    assert note in "".join(switch.notes)
+    assert (MARKER in switch.change.edits[0].after) is not is_staging
