@@ -8,6 +8,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Protocol
 
 import attrs
 import httpx
@@ -19,7 +20,6 @@ from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.hosts.sync import NameChallenge
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
 _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
@@ -63,7 +63,21 @@ class ReachabilityResult:
 
 
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
-NameChallengeProbe = Callable[[str, str, NameChallenge], Awaitable[ReachabilityResult]]
+
+
+class ChallengeWithValue(Protocol):
+    """A `token` that only one host answers with `value`."""
+
+    @property
+    def token(self) -> str:
+        """The last part of the requested path."""
+
+    @property
+    def value(self) -> str:
+        """The body of the host's response."""
+
+
+NameChallengeProbe = Callable[[str, str, ChallengeWithValue], Awaitable[ReachabilityResult]]
 
 
 @attrs.frozen(kw_only=True)
@@ -95,7 +109,7 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
     return next(result for verdict in (False, True, None) for result in results if result.ok is verdict)
 
 
-async def probe_name_challenge(domain: str, address: str, challenge: NameChallenge) -> ReachabilityResult:
+async def probe_name_challenge(domain: str, address: str, challenge: ChallengeWithValue) -> ReachabilityResult:
     """Request a host's challenge at one address of a domain. The probe succeeds only for exactly the right value."""
     if parse_unmapped_address(address).version == 6 and _lacks_ipv6_route(address):
         detail = f"{address} was not checked, because the server has no IPv6 connectivity"
