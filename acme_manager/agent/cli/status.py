@@ -33,6 +33,8 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
         _print_status_table(status)
     if not names:
         sys.stderr.writelines(f"warning: {warning}\n" for warning in status.warnings)
+    if status.sync_advice and not names:
+        print(status.sync_advice, file=sys.stderr)
     if status.last_run:
         print(status.last_run, file=sys.stderr)
     return status.exit_code

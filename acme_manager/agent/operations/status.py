@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 
@@ -20,14 +21,25 @@ from acme_manager.agent.run.apply.installer import rotates_keys
 from acme_manager.agent.run.plan.model import FailedServerQuery, StepAction
 from acme_manager.agent.run.prepared_run import PreparedRun
 from acme_manager.agent.run.runner import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
+from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning
+from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, list_tlsa_record_names, parse_check_ports
+from acme_manager.domain.hosts.sites import SiteStatus
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 
 THIS_HOST = "this host"  # the subject of problems that concern no single certificate
+_SITE_LABELS = {
+    SiteStatus.NEW: "new",
+    SiteStatus.NAMES_CHANGED: "names changed",
+    SiteStatus.OTHER_FILES: "not on the agent's files",
+    SiteStatus.REMOVED: "removed",
+}
 
 
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +49,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     to_do: Mapping[str, str]  # the work for an administrator
     tlsa_advice: Mapping[str, Sequence[str]]
     server_error: FailedServerQuery | None
+    sync_advice: str  # a sentence; empty if `sync` would change nothing
     warnings: Sequence[str]  # of the last run
     last_run: str  # a sentence; empty if the agent has never run
     exit_code: int
@@ -51,6 +64,8 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
             context.config, prepared.identities_to_verify, context.server_time, prepared.hook_activity
         )
         to_do = {identity: reason for identity, (_, reason) in prepared.manual_actions.items()}
+        comparison = await runner.compare_sites(context, read_only=True)
+        to_do = {**_describe_uncovered_names(comparison, verification), **to_do}
         to_do[THIS_HOST] = "; ".join(_list_host_problems(prepared))
         crls = {
             trust_files_identity(crl.issuer): crl for crl in await find_most_urgent_crls(context.common.certificate_dir)
@@ -77,10 +92,42 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
                 for row in rows
             },
             server_error=server if isinstance(server, FailedServerQuery) else None,
+            sync_advice=_advise_sync(comparison),
             warnings=state.warnings,
             last_run=_describe_last_run(state, context.unix_now) if state.ran_at else "",
             exit_code=_compute_status_exit_code(prepared, selected, with_problems, whole_host=not names),
         )
+
+
+def _describe_uncovered_names(
+    comparison: SiteComparison | None, verification: DeploymentVerificationResult
+) -> Mapping[str, str]:
+    """Return the fix for each certificate that sites use for other names, unless verification has named the fault."""
+    failing_names = {
+        name for result in verification.results.values() for fault in result.faults for name in fault.sites
+    }
+    names_by_identity = defaultdict(list)
+    for site in comparison.sites if comparison else ():
+        names_by_identity[site.identity] += [name for name in site.uncovered_names if name not in failing_names]
+    return {
+        identity: (
+            f"a site uses this certificate for {format_truncated_name_list(names)}, which the certificate does not "
+            f"cover, so clients get a hostname mismatch. To fix this, run `{SYNC_COMMAND}`"
+        )
+        for identity, names in names_by_identity.items()
+        if names
+    }
+
+
+def _advise_sync(comparison: SiteComparison | None) -> str:
+    changes = comparison.changes if comparison else ()
+    sites = dict.fromkeys(
+        f"{site.names[0]} ({_SITE_LABELS[site.status]})" for change in changes for site in change.sites
+    )
+    if not sites:
+        return ""
+    listed = format_truncated_name_list(sites)
+    return f"these sites differ from their certificates: {listed}. To see the plan, run `{SYNC_COMMAND}`"
 
 
 def _compute_status_exit_code(

@@ -88,6 +88,8 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.server.event_stream import EventStreamFollower
 from acme_manager.agent.server.list_cache import ServerListCache
 from acme_manager.agent.server.list_tracker import ServerListTracker
+from acme_manager.agent.site_changes.model import SiteComparison
+from acme_manager.agent.site_changes.monitor import SITES_TIMEOUT_SECONDS, SiteMonitor, list_reported_sites
 from acme_manager.agent.state.matching import complete_install_entries, list_followed_names, match_server_certificates
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
@@ -161,6 +163,7 @@ class AgentRunner:
     verifier: DeploymentVerifier = attrs.field(
         default=attrs.Factory(lambda self: DeploymentVerifier(self.metrics), takes_self=True)
     )
+    site_monitor: SiteMonitor = attrs.field(factory=SiteMonitor)
     trust_files: TrustFileUpdater = attrs.field(factory=TrustFileUpdater)
     redeliveries: RedeliveryTracker = attrs.field(factory=RedeliveryTracker)
     service_changes: ServiceChangeTracker = attrs.field(factory=ServiceChangeTracker)
@@ -444,6 +447,7 @@ class AgentRunner:
         await deployer.write_and_reload()
         await track_failed_requests(prepared, step_results)
         verification, not_served = await deployer.verify()
+        sites = await self.compare_sites(prepared.context)
         problem_steps += deployer.list_write_problems()
         command_errors = [*pre_command_errors, *hooks.list_post_command_errors()]
         result = AgentRunResult(step_results=step_results, services=deployer.build_outcomes(verification))
@@ -452,7 +456,7 @@ class AgentRunner:
                 prepared, verification, problem_steps, command_failed=bool(command_errors)
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
-                await self._send_host_report(prepared, verification, manual_steps, hooks.attempted)
+                await self._send_host_report(prepared, verification, manual_steps, hooks.attempted, sites)
         problems = [step.message for step in problem_steps]
         problems += not_served
         problems += hooks.nonfatal_errors
@@ -480,6 +484,14 @@ class AgentRunner:
             unverified=delivery_result.unverified,
             exit_code=exit_code,
         )
+
+    async def compare_sites(self, context: RunContext, *, read_only: bool = False) -> SiteComparison | None:
+        """Return what `sync` would do, after a verification; None if that is unknown. Never raises."""
+        with isolate_optional_task(OptionalTask.DISCOVERY, self.metrics, SITES_TIMEOUT_SECONDS):
+            web_servers = self.verifier.prober.local_web_servers
+            entries = context.state_file.entries
+            return await self.site_monitor.compare(context.config, entries, web_servers, read_only=read_only)
+        return None
 
     async def _renew_and_save_credentials(self, context: RunContext) -> list[ManualStep]:
         """Renew the API token if that is due, save the token and the nodes' addresses, and return the problems."""
@@ -565,6 +577,7 @@ class AgentRunner:
         verification: DeploymentVerificationResult,
         manual_steps: Sequence[ManualStep],
         deployed: Collection[str],
+        sites: SiteComparison | None,
     ) -> None:
         """Send the server the installed and served certificates, the manual steps, and discovered certificates."""
         context = prepared.context
@@ -590,6 +603,8 @@ class AgentRunner:
             foreign=tuple(self.verifier.prober.unmanaged) if context.common.discover else (),
             crls=await self.trust_files.list_crls_for_report(context.common.certificate_dir),
         )
+        if sites is not None:
+            report = report.with_sites(list_reported_sites(sites, context.state_file.entries))
         report = add_manual_steps(report, manual_steps)
         self.reporter.last = report
         if self.event_streams.is_report_due:

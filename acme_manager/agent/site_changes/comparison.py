@@ -42,17 +42,13 @@ def compare_sites(
             needs_by_identity[needs.certificate.identity].append(needs)
     removals = RemovalFinder(host, history)
     changes = list(_list_new_certificates(all_needs))
-    sites = {_get_key(needs.site): needs.site for needs in all_needs}
+    sites = {needs.site.key: needs.site for needs in all_needs}
     for certificate in certificates:
         change = _find_change(certificate, needs_by_identity[certificate.identity], removals)
         if change:
             changes.append(change)
-            sites.update((_get_key(site), site) for site in change.sites)
+            sites.update((site.key, site) for site in change.sites)
     return SiteComparison(sites=list(sites.values()), changes=changes, read_errors=host.read_errors)
-
-
-def _get_key(site: ComparedSite) -> tuple[object, ...]:
-    return site.web_server, site.file, site.identity, *site.names
 
 
 def _list_new_certificates(all_needs: Sequence[SiteNeeds]) -> Iterator[CertificateChange]:

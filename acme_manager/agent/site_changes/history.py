@@ -53,10 +53,21 @@ def get_history_path(folder: Path) -> Path:
 
 def load_history(folder: Path) -> SiteHistory:
     """Return the stored history; empty if the file is missing, unreadable or damaged."""
+    return _read_file(folder) or SiteHistory()
+
+
+def is_history_damaged(folder: Path) -> bool:
+    """Return True if the file exists, but is unreadable or damaged."""
+    return _read_file(folder) is None
+
+
+def _read_file(folder: Path) -> SiteHistory | None:
     try:
         return msgspec.json.decode(get_history_path(folder).read_bytes(), type=SiteHistory)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError:
         return SiteHistory()
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return None
 
 
 def update_history(

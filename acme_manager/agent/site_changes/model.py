@@ -30,7 +30,6 @@ class SiteSource(msgspec.Struct, frozen=True, array_like=True):
 
     web_server: str  # "nginx", "apache" or "haproxy"
     main_file: str
-    container: str = ""
 
 
 class FileOrigin(enum.Enum):
@@ -110,6 +109,11 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     foreign_files: Sequence[Path] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        """What tells the site from the host's other sites."""
+        return self.web_server, self.file, self.identity, *self.names
 
 
 class CertificateChange(msgspec.Struct, frozen=True, kw_only=True):

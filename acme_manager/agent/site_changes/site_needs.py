@@ -97,8 +97,7 @@ class SiteExaminer:
             *self._tls_blocks_by_name.get(get_covering_wildcard(name), ()),
         )
         return is_name_covered(self._proxied_names, name) or any(
-            block.source != own_blocks[0].source and (block.is_editable or block.source.container)
-            for block in tls_blocks
+            block.source != own_blocks[0].source and block.is_editable for block in tls_blocks
         )
 
     def _find_present_certificate(self, group: BlockGroup) -> ManagedCertificate | None:

@@ -46,11 +46,7 @@ async def require_names_at_resolved_addresses(host: HostSites, installed: Instal
 async def omit_retired_names(
     observations: Mapping[str, Sequence[ServedCertificateObservation]], installed: InstalledCertificateIndex
 ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
-    """Return the observations, by identity, without the sites whose name has left both its certificate and DNS.
-
-    No visitor reaches such a site. The host's resolver is believed only if it has a public address for a name that the
-    certificate still serves: clients in a private network may use another resolver, or a hosts file.
-    """
+    """Return the observations, by identity, without the sites whose name has left both its certificate and DNS."""
     names_by_identity = {}
     for identity, observed in observations.items():
         names = list_hostnames_to_probe({observation.name for observation in observed})
@@ -58,17 +54,30 @@ async def omit_retired_names(
         removed = {name for name in hostnames if not is_name_covered(installed.leaves[identity].names, name)}
         if removed:
             names_by_identity[identity] = (removed, hostnames - removed)
-    if not names_by_identity:
-        return observations
-    all_names = {name for removed, remaining in names_by_identity.values() for name in removed | remaining}
-    answers = await _look_up_addresses(list(product(all_names, _FAMILY_BY_IP_VERSION)))
     kept = dict(observations)
-    for identity, (removed, remaining) in names_by_identity.items():
-        queries = product(remaining, _FAMILY_BY_IP_VERSION)
-        if any(ip_address(address).is_global for query in queries for address in answers.get(query, ())):
-            retired = {name for name in removed if answers.get((name, 4)) == answers.get((name, 6)) == ()}
-            kept[identity] = [observation for observation in kept[identity] if observation.name not in retired]
+    for identity, retired in (await find_names_without_visitors(names_by_identity)).items():
+        kept[identity] = [observation for observation in kept[identity] if observation.name not in retired]
     return kept
+
+
+async def find_names_without_visitors(
+    names_by_identity: Mapping[str, tuple[Collection[str], Collection[str]]],
+) -> Mapping[str, Collection[str]]:
+    """Return the uncovered names that have no DNS record. Each certificate has its uncovered and its covered names.
+
+    The host's resolver is believed only if it has a public address for a covered name: clients in a private network may
+    use another resolver, or a hosts file.
+    """
+    if not names_by_identity:
+        return {}
+    all_names = {name for uncovered, covered in names_by_identity.values() for name in (*uncovered, *covered)}
+    answers = await _look_up_addresses(list(product(all_names, _FAMILY_BY_IP_VERSION)))
+    missing = {}
+    for identity, (uncovered, covered) in names_by_identity.items():
+        queries = product(covered, _FAMILY_BY_IP_VERSION)
+        if any(ip_address(address).is_global for query in queries for address in answers.get(query, ())):
+            missing[identity] = {name for name in uncovered if answers.get((name, 4)) == answers.get((name, 6)) == ()}
+    return missing
 
 
 async def _look_up_addresses(queries: Collection[_Query]) -> Mapping[_Query, Collection[str]]:

@@ -42,7 +42,7 @@ from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
 from acme_manager.agent.verification.restart_risks import find_restart_risks
 from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch, locate_sites
-from acme_manager.agent.verification.web_servers import WebServerConfigCache
+from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
 from acme_manager.common.tls_probe.handshake import open_tcp_connection
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -88,6 +88,16 @@ class LocalServiceProber:
     unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
     discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
     outdated_identities: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
+
+    @property
+    def local_web_servers(self) -> Mapping[WebServerConfig, str]:
+        """The configuration and the program of each web server outside containers, as of the last probes."""
+        ports = self._host.ports.items()
+        return {
+            sites.config: listener.program
+            for listener, sites in ports
+            if sites.config and not listener.service.container
+        }
 
     def record_file_read(self, service: LocalServiceId, identity: str) -> bool:
         """Record that a service has opened a certificate. Return True if the services should be probed soon."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import structlog
@@ -11,12 +11,13 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.sites.records import read_originals
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.site_changes.blocks import HAPROXY, NGINX, list_haproxy_blocks, list_site_blocks
 from acme_manager.agent.site_changes.certificates import CertificateFileReader, read_managed_certificates
 from acme_manager.agent.site_changes.comparison import compare_sites
-from acme_manager.agent.site_changes.history import load_history, update_history
+from acme_manager.agent.site_changes.history import add_to_history, is_history_damaged, load_history, update_history
 from acme_manager.agent.site_changes.model import HostBlocks, ManagedCertificate, SiteBlock, SiteComparison, SiteSource
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
@@ -38,8 +39,11 @@ def compare_host_sites(
     The sites with a name in `named` count even if they are left out or have their own certificate. Raises
     AcmeManagerError and OSError if the agent's own files can't be read.
     """
-    host, certificates = _read_host(facts)
-    history = replace(load_history(facts.places.get_certificate_dir()), left_out_names=frozenset(left_out_names))
+    host, certificates, reader = _read_host(facts)
+    folder = facts.places.get_certificate_dir()
+    history = replace(load_history(folder), left_out_names=frozenset(left_out_names))
+    former_blocks = _list_former_blocks(facts, host, certificates, reader)
+    history = add_to_history(history, former_blocks, {certificate.identity for certificate in certificates})
     return compare_sites(host, certificates, history, [normalize_name(name) for name in named])
 
 
@@ -51,8 +55,9 @@ def record_site_history(facts: HostFacts, left_out_names: Collection[str]) -> No
     try:
         folder = facts.places.get_certificate_dir()
         if facts.places.config.exists() and folder.is_dir():
-            host, certificates = _read_host(facts)
-            update_history(folder, host.blocks, {certificate.identity for certificate in certificates}, left_out_names)
+            host, certificates, reader = _read_host(facts)
+            blocks = [*_list_former_blocks(facts, host, certificates, reader), *host.blocks]
+            update_history(folder, blocks, {certificate.identity for certificate in certificates}, left_out_names)
     except (AcmeManagerError, OSError) as error:
         _log.warning(
             "the names of this host's sites could not be stored, so `sync` may not notice a removed site. Correct the "
@@ -61,11 +66,34 @@ def record_site_history(facts: HostFacts, left_out_names: Collection[str]) -> No
         )
 
 
-def _read_host(facts: HostFacts) -> tuple[HostBlocks, Sequence[ManagedCertificate]]:
+def _read_host(facts: HostFacts) -> tuple[HostBlocks, Sequence[ManagedCertificate], CertificateFileReader]:
     config = facts.places.load_config(pull_only=facts.installs_all_certificates)
     entries = trio.run(lambda: open_state_file(config.common, read_only=True)).entries
     certificates = list(read_managed_certificates(config, entries, EvidenceStore().load(config.common)))
-    return _read_web_servers(facts, CertificateFileReader(config, certificates)), certificates
+    reader = CertificateFileReader(config, certificates)
+    return _read_web_servers(facts, reader), certificates, reader
+
+
+def _list_former_blocks(
+    facts: HostFacts, host: HostBlocks, certificates: Sequence[ManagedCertificate], reader: CertificateFileReader
+) -> Iterator[SiteBlock]:
+    """Yield the journal's sites for the certificates whose sites were removed before this host had a history."""
+    folder = facts.places.get_certificate_dir()
+    if is_history_damaged(folder):
+        return
+    identities = {certificate.identity for certificate in certificates if not certificate.has_other_uses}
+    identities.difference_update(load_history(folder).site_names, *(block.identities for block in host.blocks))
+    sources = {source.web_server: source for source in host.sources}
+    for record in facts.changes if identities else ():
+        source = sources.get(record.metadata.web_server)
+        if source is None:
+            continue
+        files = [reader.describe(Path(path), Path(source.main_file)) for path in record.metadata.uses]
+        files = [file for file in files if file.identity in identities]
+        for change in read_originals(record).changed if files else ():
+            used = [file for file in files if str(file.path) in change.result.certificates]
+            names = sorted(change.result.names)
+            yield SiteBlock(source=source, file=change.result.block.path, names=names, has_tls=True, certificates=used)
 
 
 def _read_web_servers(facts: HostFacts, reader: CertificateFileReader) -> HostBlocks:

@@ -10,6 +10,7 @@ from cryptography import x509
 
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.sync.observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.web_servers import apache, haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -177,3 +178,21 @@ def test_name_is_dropped_only_with_a_history_and_a_complete_reading(host: Host) 
     host.configure("nginx", server("a.test", "OURS/a.crt"))
     file.write_text("{")
     assert not host.compare().changes
+
+
+def test_journal_shows_a_site_that_was_removed_before_the_host_had_a_history(host: Host) -> None:
+    site = host.root / SITE_FILES["nginx"]
+    metadata = ChangeMetadata(name="a", web_server="nginx", edited=[str(site)], uses=[f"{host.folder}/a.crt"])
+    record = ChangeRecord(folder=host.root / "record", metadata=metadata)
+    copy = str(site.relative_to("/"))
+    files = {"before": "/etc/letsencrypt/live/a.test/fullchain.pem", "after": metadata.uses[0]}
+    write(record.folder, {f"{stage}/{copy}": server("a.test www.a.test", file) for stage, file in files.items()})
+    host.configure("nginx", "")
+    facts = host.observe()
+    facts.changes = [record]
+    assert summarize_changes(compare_host_sites(facts, left_out_names=())) == ["a unused"]
+    get_history_path(host.folder).write_text("{")
+    assert not compare_host_sites(facts, left_out_names=()).changes
+    get_history_path(host.folder).unlink()
+    record_site_history(facts, ())
+    assert summarize_changes(host.compare()) == ["a unused"]

@@ -1,0 +1,157 @@
+"""The agent reports what `sync` would do. The web server's configuration is real, and its ports are simulated."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import attrs
+import pytest
+
+from acme_manager.agent.cli.status import show_status
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.site_changes import monitor
+from acme_manager.agent.site_changes.history import get_history_path, update_history
+from acme_manager.agent.verification import name_lookup, services, verifier, web_servers
+from acme_manager.agent.web_config.haproxy import read_haproxy_sites
+from acme_manager.agent.web_config.model import ServerSites
+from acme_manager.agent.web_config.nginx import read_nginx_sites
+from acme_manager.common.tls_probe import sampling
+from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from tests.unit.agent.harness import Host, host
+
+__all__ = ["host"]
+
+BOTH = "a.test www.a.test"
+
+
+@attrs.define
+class WebHost:
+    """A host whose agent keeps running, and installs the certificate `web` for both names."""
+
+    host: Host
+    file: Path
+    runner: AgentRunner
+    program: str = "nginx"  # empty: no web server runs
+    addresses: dict[tuple[str, int], list[str] | tuple[()]] = attrs.field(factory=dict)  # in DNS
+
+    def list_listeners(self) -> list[TcpListener]:
+        listener = TcpListener(LocalServiceId(session=1), self.program, "127.0.0.1", 443, frozenset())
+        return [listener] if self.program else []
+
+    async def handshake(self, *_) -> LeafCertificate:
+        return LeafCertificate.from_pem_chain(self.host.text("web.crt") + self.host.text("web.ca.crt"))
+
+    async def look_up(self, _queries):
+        return self.addresses
+
+    def write_sites(self, tls: str, plain: str = "") -> None:
+        file = self.host.certificates / "web.crt"
+        tls_site = f"server {{ listen 127.0.0.1:443 ssl; server_name {tls}; ssl_certificate {file}; }}" if tls else ""
+        self.file.write_text(f"http {{ {tls_site} server {{ listen 80; server_name _ {plain}; }} }}")
+
+    async def report(self) -> list[dict[str, Any]] | None:
+        await self.runner.plan_and_apply()
+        return self.host.server.reports[-1].get("sites")
+
+
+@pytest.fixture
+async def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebHost:
+    host.configure({"name": "web", "domain": "a.test", "san": "www.a.test", "issuer": "ca"})
+    await host.run()
+    host.configure({"install": "web"})
+    web = WebHost(host, tmp_path / "sites.conf", host.runner())
+    readers = {
+        "nginx": lambda files, _: read_nginx_sites(files, web.file),
+        "haproxy": lambda files, _: ServerSites(tls=read_haproxy_sites(files, [web.file])),
+    }
+    monkeypatch.setattr(web_servers, "_READER_BY_PROGRAM", readers)
+    monkeypatch.setattr(web_servers, "find_main_process", lambda _: (tmp_path, 0))
+    monkeypatch.setattr(services, "find_tcp_listeners", web.list_listeners)
+    monkeypatch.setattr(sampling, "fetch_served_certificate", web.handshake)
+    monkeypatch.setattr(name_lookup, "_look_up_addresses", web.look_up)
+    monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
+    web.write_sites(BOTH)
+    return web
+
+
+def site(names: str, status: str, web_server: str = "nginx", **fields: Any) -> dict[str, Any]:
+    return {"web_server": web_server, "names": names.split(), "status": status, **fields}
+
+
+async def test_reports_follow_the_sites(web: WebHost) -> None:
+    assert await web.report() == [site(BOTH, "current", certificate="web")]
+    web.write_sites("a.test shop.test", plain="new.test")
+    assert await web.runner.verifier.prober.have_services_changed()
+    changes = {"added_names": ["shop.test"], "dropped_names": ["www.a.test"], "uncovered_names": ["shop.test"]}
+    assert await web.report() == [
+        site("a.test shop.test", "names_changed", certificate="web", **changes),
+        site("new.test", "new"),
+    ]
+    web.write_sites("", plain="new.test")
+    update_history(web.host.certificates, (), ["web"], left_out_names=["new.test"])
+    assert await web.report() == [site(BOTH, "removed", certificate="web"), site("new.test", "left_out")]
+
+
+async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost) -> None:
+    web.program = "haproxy"
+    bind = f"bind 127.0.0.1:443 ssl crt {web.host.certificates}/web.crt"
+    web.file.write_text(f"frontend web\n  {bind}\n  use_backend x if {{ hdr(host) -i a.test new.test }}\n")
+    assert await web.report() == [
+        site("new.test", "new", "haproxy", certificate="web", uncovered_names=["new.test"]),
+        site(BOTH, "current", "haproxy", certificate="web"),
+    ]
+
+
+async def test_name_without_a_dns_record_is_not_reported_as_uncovered(web: WebHost) -> None:
+    web.write_sites(f"{BOTH} soon.test")
+    web.addresses = {("a.test", 4): ["93.184.215.14"], ("soon.test", 4): (), ("soon.test", 6): ()}
+    assert await web.report() == [
+        site(f"{BOTH} soon.test", "names_changed", certificate="web", added_names=["soon.test"])
+    ]
+    web.addresses["soon.test", 4] = ["93.184.215.14"]
+    assert (await web.report())[0]["uncovered_names"] == ["soon.test"]
+
+
+async def test_idle_run_compares_nothing_and_sends_no_report(web: WebHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    await web.report()
+    report_count = len(web.host.server.reports)
+    load_history = Mock(wraps=monitor.load_history)
+    monkeypatch.setattr(monitor, "load_history", load_history)
+    await web.report()
+    assert (load_history.call_count, len(web.host.server.reports)) == (0, report_count)
+
+
+async def test_broken_or_stopped_web_server_has_no_removed_sites(web: WebHost) -> None:
+    current = await web.report()
+    web.file.write_text("http {")
+    assert await web.report() == current
+    web.program = ""
+    assert await web.report() is None
+
+
+async def test_failed_comparison_does_not_fail_the_run(web: WebHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "compare_sites", Mock(side_effect=KeyError))
+    assert (await web.runner.plan_and_apply()).exit_code == OK
+    assert web.host.server.reports[-1]["certificates"][0]["served"]["ok"]
+    assert "sites" not in web.host.server.reports[-1]
+
+
+async def test_status_names_sync_and_fails_only_for_an_uncovered_name(web: WebHost, capsys) -> None:
+    async def status() -> tuple[int, str]:
+        exit_code = await show_status(web.host.runner(), ())
+        return exit_code, "".join(capsys.readouterr())
+
+    assert SYNC_COMMAND not in (await status())[1]
+    web.write_sites(BOTH, plain="new.test")
+    exit_code, output = await status()
+    assert exit_code == OK
+    assert f"new.test (new). To see the plan, run `{SYNC_COMMAND}`" in output
+    web.write_sites(f"{BOTH} shop.test")
+    exit_code, output = await status()
+    assert exit_code == INCOMPLETE
+    assert "web: a site uses this certificate for shop.test" in output
+    assert not get_history_path(web.host.certificates).exists()
