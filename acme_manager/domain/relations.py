@@ -94,6 +94,14 @@ STANDALONE = NotIndexed("The records refer to no other object")
 HISTORY = NotIndexed("The records describe past events, and don't need the objects that they name")
 UNFINISHED_WORK = NotIndexed("The leader checks the named objects again before it finishes the work")
 
+
+def _iter_allowed_issuers(token: Token) -> Iterator[str]:
+    if not token.has_copied_patterns:
+        yield from map(str.lower, token.issuers)
+    if token.sync_permission is not None:
+        yield get_indexed_name(Relation.TOKEN_LIMITED_TO_ISSUER, token.sync_permission.issuer)
+
+
 CERTIFICATE_REFERENCES: References[Certificate] = {
     Relation.ACME_CLIENT_HAS_CERTIFICATE: lambda key, certificate: (
         [key] if certificate.renewer is Renewer.CLIENT else []
@@ -111,9 +119,7 @@ TOKEN_REFERENCES: References[Token] = {
     Relation.TOKEN_BOUND_TO_CERTIFICATE: (  # by key and by UID
         lambda _key, token: (name for binding in token.bindings for name in (binding.key, binding.uid))
     ),
-    Relation.TOKEN_LIMITED_TO_ISSUER: (
-        lambda _key, token: () if token.has_copied_patterns else map(str.lower, token.issuers)
-    ),
+    Relation.TOKEN_LIMITED_TO_ISSUER: lambda _key, token: _iter_allowed_issuers(token),
     Relation.TOKEN_OBTAINED_BY_USER: (
         lambda _key, token: map(str.casefold, (token.creator, *token.provenance.enrolled_by))
     ),

@@ -47,9 +47,11 @@ class EnrollmentParams(RenewParams):
     """The certificate to install: either `name`, or `issuer` and `domain`.
 
     - `target`: what will use the certificate, as an `id` from GET `/api/v1/targets`. The default is `web-server`.
+    - `allow_sync`: let the host get certificates for the names that it answers for, from this certificate's issuer.
     """
 
     target: str = ""
+    allow_sync: bool = False
 
 
 @attrs.frozen(kw_only=True)

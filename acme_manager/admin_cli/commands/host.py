@@ -44,6 +44,7 @@ from acme_manager.admin_cli.output import (
 )
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.status import merge_status_columns, merge_status_fields
+from acme_manager.admin_cli.sync_permission import allow_sync_option, decide_sync_permission, describe_host_permission
 from acme_manager.admin_cli.targets import TARGET_COLUMNS, ask_for_target, print_guides, print_target_notes
 from acme_manager.admin_cli.text import (
     format_command,
@@ -52,6 +53,8 @@ from acme_manager.admin_cli.text import (
     format_time,
     format_time_with_distance,
 )
+
+_WEB_SERVER_TARGET = "web-server"
 
 
 def _format_state(host: JsonObject) -> Colored:
@@ -195,6 +198,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),
+            ("Sync", describe_host_permission(host)),
             *(("Manual step", step) for step in host["manual_steps"]),
             ("Old client", host.get("old_client_hint", "")),  # earlier servers omit the field
         ]
@@ -219,6 +223,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     examples="""
     acme-manager host add
     acme-manager host add --names example.com,www.example.com --names shop.example.com
+    acme-manager host add --allow-sync --unattended
     acme-manager host add www.example.com
     acme-manager host add www.example.com --target container
     acme-manager host add --target openvpn --issuer private-client
@@ -242,6 +247,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     help="What will use the certificate: see `host targets`. Default: a question on a terminal, otherwise web-server.",
 )
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
+@allow_sync_option("Default: a question on a terminal, otherwise no.")
 @confirm_address_option
 @click.pass_obj
 def add_host(
@@ -260,11 +266,13 @@ def add_host(
     """
     names = host_migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
     wait = selection.pop("wait")
+    allow_sync = selection.pop("allow_sync")
     if selection["certificate"] is None:
         if target is not None:
-            if names or wait is not None or confirmed_addresses:
+            if names or wait is not None or confirmed_addresses or allow_sync:
                 raise InvalidInput(
-                    "--names, --names-file, --wait and --confirm-address don't apply to --target without a certificate",
+                    "--names, --names-file, --wait, --allow-sync and --confirm-address don't apply to --target without "
+                    "a certificate",
                     "Omit these options, or --target.",
                 )
             _add_trust_target(session, target, selection["owner"], selection["issuer"], unattended=unattended)
@@ -275,13 +283,15 @@ def add_host(
                 "Omit the option, and run 'acme-manager endpoint confirm CERTIFICATE' after the migration.",
             )
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
+        if decide_sync_permission(session, allow_sync, unattended=unattended, **request):
+            request["allow_sync"] = True
         host_migration.start_migration(session, request, unattended=unattended, wait=wait)
         return
     if names or wait is not None:
         raise InvalidInput(
             "--names, --names-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
-    _add_host_to_certificate(session, target, unattended, confirmed_addresses, **selection)
+    _add_host_to_certificate(session, target, unattended, confirmed_addresses, allow_sync, **selection)
 
 
 def _add_trust_target(
@@ -309,7 +319,13 @@ def _add_trust_target(
 
 
 def _add_host_to_certificate(
-    session: Session, /, target: str | None, unattended: bool, confirmed_addresses: tuple[str, ...], **selection: Any
+    session: Session,
+    /,
+    target: str | None,
+    unattended: bool,
+    confirmed_addresses: tuple[str, ...],
+    allow_sync: bool | None,
+    **selection: Any,
 ) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
@@ -322,12 +338,8 @@ def _add_host_to_certificate(
         if setup["obstacle"]:
             raise CliError(setup["obstacle"])
         has_install_command = setup["target"]["has_install_command"]
-        if unattended and not has_install_command:
-            raise InvalidInput(
-                f"the target '{target}' has no install command", "Leave out --unattended to see the steps."
-            )
-        if confirmed_addresses and not has_install_command:
-            raise InvalidInput(f"the target '{target}' has no install command", "Leave out --confirm-address.")
+        if not has_install_command:
+            _reject_command_options(target, unattended, confirmed_addresses, allow_sync)
         print_target_notes(setup["target"])
         if not has_install_command:
             session.print_details(setup, print_guides)
@@ -339,8 +351,27 @@ def _add_host_to_certificate(
         confirm_given_addresses(client, reference.id, confirmed_addresses)
     else:
         offer_lan_checks(client, [reference.id], may_ask=not (unattended or session.json))
+    if target in {None, _WEB_SERVER_TARGET}:
+        allow_sync = decide_sync_permission(
+            session, allow_sync, unattended=unattended, owner=reference.owner, certificate_id=reference.id
+        )
+    if allow_sync:
+        body = {**body, "allow_sync": True}
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     _print_install_command(session, enrollment, place, unattended=unattended)
+
+
+def _reject_command_options(
+    target: str, unattended: bool, confirmed_addresses: tuple[str, ...], allow_sync: bool | None
+) -> None:
+    """Raise InvalidInput for the options that need an install command, which the target lacks."""
+    message = f"the target '{target}' has no install command"
+    if unattended:
+        raise InvalidInput(message, "Leave out --unattended to see the steps.")
+    if confirmed_addresses:
+        raise InvalidInput(message, "Leave out --confirm-address.")
+    if allow_sync:
+        raise InvalidInput(message, "Leave out --allow-sync.")
 
 
 def _print_install_command(session: Session, enrollment: JsonObject, place: str, *, unattended: bool) -> None:
@@ -399,6 +430,41 @@ def cancel_install_command(session: Session, command_id: str) -> None:
         end_if_dry_run(session, f"Cancel the install command {command_id} for {purpose}")
     session.admin_client.delete(build_path("enrollments", command_id))
     session.print_result({"id": command_id}, "Cancelled the install command.")
+
+
+@group.command(
+    "update",
+    examples="""
+    acme-manager host update web-3 --allow-sync
+    acme-manager host update web-3 --allow-sync --issuer letsencrypt
+    acme-manager host update web-3 --no-allow-sync
+    """,
+)
+@_host_argument
+@allow_sync_option("")
+@click.option("--issuer", metavar="ISSUER", help="The issuer for --allow-sync, if there are several issuers.")
+@dry_run_option
+@click.pass_obj
+def update_host(session: Session, name: str, owner: str | None, allow_sync: bool | None, issuer: str | None) -> None:
+    """Change whether a host may get certificates for its own sites.
+
+    With this permission, `acme-manager-client sync` on the host needs no confirmation for the names that point to the
+    host. The issuer must be an ACME CA with the built-in HTTP-01 responder. The owner's limits and approvals apply.
+    """
+    if allow_sync is None:
+        raise InvalidInput("no change was given", "Add --allow-sync or --no-allow-sync.")
+    if issuer and not allow_sync:
+        raise InvalidInput("--issuer applies only to --allow-sync", "Omit --issuer.")
+    client = session.admin_client
+    host = _find_host(client, name, owner)
+    path = build_path("hosts", host["owner"], host["name"])
+    verb = "Allow" if allow_sync else "No longer allow"
+    end_if_dry_run(
+        session, f"{verb} {format_with_owner(host['name'], host['owner'])} to get certificates for its sites"
+    )
+    client.request("PUT", f"{path}/sync-permission", body={"allow_sync": allow_sync, "issuer": issuer or ""})
+    updated = client.get(path)
+    session.print_result(updated, f"Updated the host {name}. Sync: {describe_host_permission(updated)}.")
 
 
 @group.command("redeploy", examples="acme-manager host redeploy firewall")

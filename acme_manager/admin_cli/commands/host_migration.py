@@ -81,6 +81,8 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
     for names in migration["given_names"]:
         print_note(f"Confirmed in advance: {', '.join(names)}")
     print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {_KEY_NOTE}")
+    if migration.get("allow_sync"):  # older servers lack the field
+        print_note("The host may then get certificates for the names that it answers for.")
     print_note(f"Run this command on the host. It works once, until {format_time(migration['expires_at'])}:")
     session.print_result(migration, migration["unattended_command" if unattended else "install_command"])
     if wait:

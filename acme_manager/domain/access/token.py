@@ -95,6 +95,7 @@ class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     `granted_issuers` are those of the token's `issuers` that an administrator has chosen. `host` is the host that the
     token was created for. ACME accounts of an earlier `account_generation` have ended. `enrolled_by` are further
     people whose install commands were run on the host: to add a certificate, or before a rotation changed `origin`.
+    The list also has everybody who has granted the token a `sync_permission`.
     `issuer_uids` are the UIDs of the granted issuers that have the name of an earlier issuer.
     """
 

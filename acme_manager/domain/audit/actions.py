@@ -110,6 +110,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "token.allow_renewal": AuditActionDescription(
         "Changed the renewal period of a token", _TOKEN, "the changed fields"
     ),
+    "token.allow_sync": AuditActionDescription(
+        "Changed the sync permission of a token", _TOKEN, "the old and the new issuer"
+    ),
     "token.extend": AuditActionDescription("Extended a token", _TOKEN, "the old and the new expiry date"),
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
     "token.hand_over": AuditActionDescription("Handed over a token", _TOKEN, _OFFBOARDING),
@@ -253,6 +256,11 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "host.migrate": AuditActionDescription(
         "Reported the results of a migration", "name of the host", "the result for each certificate"
+    ),
+    "host.update": AuditActionDescription(
+        "Changed the sync permission of a host",
+        "owner and name of the host",
+        "the token, and the old and the new issuer",
     ),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
     "checklist.change": AuditActionDescription(

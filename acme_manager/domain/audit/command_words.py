@@ -52,7 +52,7 @@ _ACTIONS_BY_COMMAND = {
     "team.create": ("team.change",),
     "team.delete": ("team.remove",),
     "team.update": ("team.change",),
-    "token.update": ("token.replace", "token.allow_renewal", "token.limit"),
+    "token.update": ("token.replace", "token.allow_renewal", "token.allow_sync", "token.limit"),
     "user.remove": ("user.offboard",),
 }
 

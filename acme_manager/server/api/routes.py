@@ -48,6 +48,7 @@ from acme_manager.server.api.hosts import (
     migrating_agents,
     migrations,
     name_verification,
+    sync_permissions,
     syncing_agents,
     targets,
 )
@@ -75,6 +76,7 @@ API_BLUEPRINTS = (
     management.routes,
     management.enrollment_routes,
     migrations.routes,
+    sync_permissions.routes,
     targets.routes,
     discovery.routes,
     endpoint_management.routes,

@@ -87,7 +87,7 @@ async def set_up_in_web_ui(cluster: Cluster, node: Node, _folder: Path) -> str:
         await admin.submit("certificate-request", owner="web", domain=WILDCARD)
 
         await admin.begin_step("Add a host")
-        await admin.submit("host-add")
+        await admin.submit("host-add", certificate=admin.page.id("in-certificate").all("option")[1]["value"])
         return admin.page.root.one("pre", aria_label="The install command").text
 
 

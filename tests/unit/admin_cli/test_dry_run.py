@@ -58,6 +58,7 @@ DRY_RUNS = {
     "operation abort": ("{operation}", ["{operation}"], harness.given_paused_operation),
     "host cancel-install": ("{command}", [CERTIFICATE_ID], harness.given_install_code),
     "host remove": (f"{HOST} --revoke-tokens", [HOST, CERTIFICATE_ID], None),
+    "host update": (f"{HOST} --no-allow-sync", [HOST], None),
     "host prune": ("", [HOST], harness.given_offline_host),
     "host lock-out": (HOST, ["{host_token}", CERTIFICATE_ID], None),
     "discovery delete": ("{discovered}", [DOMAIN], harness.given_discovered_certificate),

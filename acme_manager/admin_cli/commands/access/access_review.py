@@ -9,6 +9,12 @@ from acme_manager.admin_cli.text import format_count, format_relative_time, form
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 
+def _describe_token(token: JsonObject) -> str:
+    if token.get("sync_issuer"):  # earlier servers don't send the field
+        return f"{token['label']} (may sync with {token['sync_issuer']})"
+    return str(token["label"])
+
+
 def _describe_use(token: JsonObject) -> str:
     hosts = ", ".join(token["hosts"])
     if token.get("endpoint_count"):  # earlier servers don't send the field
@@ -25,7 +31,7 @@ def _describe_use(token: JsonObject) -> str:
 _TOKEN_COLUMNS: Columns = {
     "ID": "id",
     "Owner": "owner",
-    "Description": "label",
+    "Description": _describe_token,
     "In use": _describe_use,
     "On hand-over": lambda token: "keeps its secret" if token["keeps_secret"] else "gets a new secret",
 }

@@ -30,6 +30,7 @@ from acme_manager.admin_cli.options import combine_options, limit_option, list_o
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_line, print_note
 from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.sync_permission import describe_token_permission
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS, list_default_agent_scopes
 
@@ -46,6 +47,7 @@ _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "name": {"token_name": ""},
     "purpose": {"purpose": ""},
     "rate-limit": {"rate_limit_window": "", "rate_limit_max_requests": 0},
+    "sync-issuer": {"sync_issuer": ""},
 }
 _COLUMNS: Columns = {
     "ID": "id",
@@ -228,6 +230,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Issuers", token.get("issuers", "any that is not restricted")),
             ("Certificates", "none" if is_agent_without_certificates(token) else token.get("certificates")),
             ("Installs", token.get("installs")),
+            ("Sync", describe_token_permission(token)),
             ("Expires", format_time_with_distance(token.get("expires"))),
             ("Renewable until", format_time(token.get("renewable_until"))),
             ("Rate limit window", token.get("rate_limit_window")),
@@ -415,6 +418,7 @@ def _issue_secret(
 @_token_argument
 @list_option("--scope", metavar="SCOPE", help=_SCOPE_HELP)
 @_setting_options
+@click.option("--sync-issuer", metavar="ISSUER", help="Let the token's host get certificates for its own sites.")
 @click.option("--clear", multiple=True, type=click.Choice([*_EMPTY_VALUES_BY_SETTING]), help="Remove this setting.")
 @click.option("--restrict-reading", is_flag=True, help="Make an older token's patterns also limit what it can read.")
 @confirmation_options
@@ -432,6 +436,7 @@ def update_token(
     changes.update(omit_unset(settings))
     if not changes and renewable_for is None and not restrict_reading:
         raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
+    sync_issuer = changes.pop("sync_issuer", None)
     if changes.get("machine") and renewable_for is not None:
         raise click.UsageError("give either --agent or --renewable-for")
     token = find_token(client, reference)
@@ -445,18 +450,29 @@ def update_token(
     impacts = []
     if not changes.keys().isdisjoint(rights):
         impacts = request_impacts(session, client, "update", token_updates=[{"id": token["id"], **rights}])
+    if sync_issuer is not None:
+        token["sync_issuer"] = token.get("sync_permission", {}).get("issuer")
+        other_changes["sync_issuer"] = sync_issuer
     differences = describe_changes(token, {**changes, **other_changes})
     confirm_update(session, f"Update {_describe_token(token)}", yes=yes, objects=differences, impacts=impacts)
     if changes:
         warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
-    if renewable_for is not None:
-        client.put(build_path("token", token["id"], "renewal"), {"renewable_for": renewable_for})
-    if restrict_reading:
-        client.post(build_path("token", token["id"], "restrict-reading"))
+    _send_other_changes(client, token["id"], other_changes)
     updated = find_token(client, token["id"])
     session.print_result(updated, f"Updated {_describe_token(token)}.")
     if not session.json:
         _print_note_without_names(updated)
+
+
+def _send_other_changes(client: ApiClient, token_id: str, changes: JsonObject) -> None:
+    """Change the settings that have their own routes."""
+    if "renewable_for" in changes:
+        client.put(build_path("token", token_id, "renewal"), {"renewable_for": changes["renewable_for"]})
+    if "limits_reading" in changes:
+        client.post(build_path("token", token_id, "restrict-reading"))
+    if "sync_issuer" in changes:
+        body = {"allow_sync": bool(changes["sync_issuer"]), "issuer": changes["sync_issuer"]}
+        client.request("PUT", build_path("token", token_id, "sync-permission"), body=body)
 
 
 @group.command(

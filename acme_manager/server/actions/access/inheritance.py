@@ -73,6 +73,13 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
         and lists_issuer_literally(token.provenance.granted_issuers, name)
         and not identity.accepts(token.provenance.issuer_uids)
     ]
+    hosts = [
+        token.enrolled_host or token.id
+        async for token in CooperativeIterator(limited_tokens)
+        if token.sync_permission is not None
+        and token.sync_permission.issuer == name
+        and not identity.accepts((token.sync_permission.issuer_uid,))
+    ]
     teams = [
         owner
         async for owner in CooperativeIterator(
@@ -85,7 +92,7 @@ async def describe_issuer_inheritance(issuer: IssuerConfig) -> str:
         async for request in CooperativeIterator(await services.features.approvals.list_requests_for_issuer(name))
         if not all(identity.accepts(decision.uids) for decision in request.decisions)
     ]
-    grants = _format_lists({"tokens": tokens, "teams": teams, "approvals": decisions})
+    grants = _format_lists({"tokens": tokens, "hosts": hosts, "teams": teams, "approvals": decisions})
     if not grants:
         return ""
     description = f"'{name}' does not inherit the grants for an earlier issuer with this name ({grants})."

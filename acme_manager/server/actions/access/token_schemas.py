@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, estimate_renewal_period, token_to_json
 
 
@@ -33,6 +34,7 @@ class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     created_by: str = ""
     origin: CredentialOrigin | None = None
     granted_issuers: list[str] = []
+    sync_permission: SyncPermission | None = None
     lookalikes: list[str] = []
 
 
@@ -53,6 +55,7 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
       install command.
     - `origin`: in which role and for which team the creator acted.
     - `granted_issuers`: the `issuers` that an administrator has chosen. Only these can grant a restricted issuer.
+    - `sync_permission`: lets the token's host get certificates from this issuer for the names that it answers for.
     """
 
     tokenHash: str = ""  # noqa: N815 the JSON field's name
@@ -80,5 +83,7 @@ def token_to_api_json(token: Token) -> dict[str, Any]:
 
 def token_to_json_without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
     """Return a token's record without its hash. With `public`, also omit the fields that name people."""
-    hidden = {"tokenHash", "purpose", "token_name", "created_by", "origin"} if public else {"tokenHash"}
+    hidden = {"tokenHash"}
+    if public:
+        hidden |= {"purpose", "token_name", "created_by", "origin", "sync_permission"}
     return {name: value for name, value in token_to_api_json(token).items() if name not in hidden}

@@ -76,12 +76,14 @@ class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
     expires: datetime
 
 
-async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, target: Target) -> Enrollment:
+async def create_enrollment(
+    viewer: Viewer, certificate_id: CertificateId, target: Target, *, allow_sync: bool = False
+) -> Enrollment:
     """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
 
     The target is only a flag of the command: the server neither stores the target nor sends it to an agent.
 
-    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, RateLimited.
+    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, Conflict, RateLimited.
     """
     viewer.require_token_manager(viewer.owner)
     await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)
@@ -92,7 +94,13 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId, targe
     )
     _validate_target(target, certificate)
     creator = describe_creator(viewer)
-    code, expires = await current_services().hosts.enrollment.create_enrollment_code(certificate, creator)
+    hosts = current_services().hosts
+    permission = None
+    if allow_sync:
+        caller = viewer.get_acting_token(certificate.owner)
+        permission = hosts.sync_permissions.build_permission(caller, certificate.next_issuer, creator.origin)
+        current_request().audit_detail = f"sync issuer: {permission.issuer}"
+    code, expires = await hosts.enrollment.create_enrollment_code(certificate, creator, permission)
     # The default needs no flag, so its command also works with the agents of earlier releases.
     flags = [] if target.id == DEFAULT_TARGET_ID else [f"--{TARGET_FLAG}={target.id}"]
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)

@@ -76,6 +76,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `searched`: where the host has searched for other users of the current certificates' files.
     - `notes`: other changes that the host will make.
     - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
+    - `allow_sync`: true if the host also gets the permission to get certificates for the names that it answers for.
     - `end_reason`: why the state is `ended`.
     - `stop_command`: the command for the host, if the migration has left a migrated certificate's old client running.
     """
@@ -84,6 +85,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     state: MigrationState
     owner: str
     issuer: str
+    allow_sync: bool
     staging: bool
     expires_at: datetime
     given_names: tuple[tuple[str, ...], ...]
@@ -126,6 +128,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         state=state,
         owner=migration.owner,
         issuer=migration.issuer,
+        allow_sync=migration.sync_permission is not None,
         staging=is_staging,
         expires_at=migration.expires_at.replace(microsecond=0),
         given_names=migration.given_names,

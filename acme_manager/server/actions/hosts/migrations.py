@@ -52,11 +52,13 @@ class MigrationParams:
     - `owner`, `issuer`: of all the host's certificates. Each can be omitted if only one choice makes sense.
     - `names`: confirms certificates in advance. Each element has the comma-separated names of one certificate, and
       the host gets no other certificate.
+    - `allow_sync`: let the host get further certificates for the names that it answers for, without a confirmation.
     """
 
     owner: str = ""
     issuer: str = ""
     names: tuple[str, ...] = ()
+    allow_sync: bool = False
 
 
 class MigrationCommand(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +78,15 @@ async def list_migration_choices(viewer: Viewer, owner: str) -> RequestFormChoic
     return replace(choices, issuers=issuers)
 
 
+async def list_allowed_migration_choices(viewer: Viewer, owner: str) -> RequestFormChoices:
+    """Like `list_migration_choices`, but only with the issuers that the owner may use."""
+    choices = await list_migration_choices(viewer, owner)
+    caller = viewer.get_acting_token(owner)
+    authorization = current_services().certificates.authorization
+    allowed = [issuer for issuer in choices.issuers if authorization.may_use_issuer(caller, issuer.name)]
+    return replace(choices, issuers=allowed)
+
+
 async def choose_migration_issuer(viewer: Viewer, choices: RequestFormChoices, names: Sequence[str] = ()) -> str:
     """Return the default issuer; empty if that is unclear. Without names, a person reviews the choice later."""
     issuer = await choose_issuer(viewer, names, choices)
@@ -90,7 +101,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     request = current_request()
     viewer.require_token_manager(viewer.owner)
     owner = params.owner or (require_default_owner() if viewer.admin else viewer.owner)
-    _require_right_to_order(viewer, owner)
+    require_right_to_order(viewer, owner)
     await services.access.freshness.confirm_team(owner, strict=True)
     check_new_owner(owner)
     if owner == SERVER_OWNER:
@@ -113,28 +124,30 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         migration, reusable=await services.features.migrations.planner.find_reusable(migration, given_names)
     )
     request.audit_detail = describe_for_audit(migration, given_names)
+    if params.allow_sync:
+        caller = viewer.get_acting_token(owner)
+        permission = services.hosts.sync_permissions.build_permission(caller, migration.issuer, viewer.origin)
+        migration = replace(migration, sync_permission=permission)
+        request.audit_detail += f"; sync issuer: {permission.issuer}"
     await services.features.migrations.store.create_command(migration)
     return MigrationCommand(migration=migration, code=code, command=command)
 
 
-def _require_right_to_order(viewer: Viewer, owner: str) -> None:
+def require_right_to_order(viewer: Viewer, owner: str) -> None:
+    """Raise AccessDenied unless the viewer may let an owner's hosts order certificates."""
     viewer.require_token_manager(owner)
     if not viewer.has_scope(Scope.CREATE, owner):
         raise MissingScope(Scope.CREATE)
 
 
 async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Sequence[str]) -> str:
-    choices = await list_migration_choices(viewer, owner)
+    choices = await list_allowed_migration_choices(viewer, owner)
     if not choices.server_keys:
         raise InvalidRequest(
             "an install command needs keys that the server generates: set `common.server_managed_keys: true`, or "
             "create an agent token for an agent that keeps its own keys"
         )
-    caller = viewer.get_acting_token(owner)
-    authorization = current_services().certificates.authorization
-    allowed = [issuer for issuer in choices.issuers if authorization.may_use_issuer(caller, issuer.name)]
-    choices = replace(choices, issuers=allowed)
-    available = [issuer.name for issuer in allowed]
+    available = [issuer.name for issuer in choices.issuers]
     if not available:
         raise InvalidRequest(
             "there is no issuer that you may use: add an issuer on the Issuers page "
@@ -310,7 +323,7 @@ async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
     request = current_request()
     request.owner = migration.owner
     request.set_audit_subject(migration.audit_subject)
-    _require_right_to_order(viewer, migration.owner)
+    require_right_to_order(viewer, migration.owner)
 
 
 async def confirm_migration(

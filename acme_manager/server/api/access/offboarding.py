@@ -50,6 +50,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     - `last_used_at`: the last recorded use, give or take a day.
     - `usage_unknown`: true if the token may have other users, because records of use are lost or unreadable.
     - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
+    - `sync_issuer`: the issuer from which the token's host may get certificates for its sites; otherwise empty.
     """
 
     id: str
@@ -62,6 +63,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
     last_used_at: datetime | None
     usage_unknown: bool
     keeps_secret: bool
+    sync_issuer: str
 
 
 class ObtainedAcmeAccount(msgspec.Struct, frozen=True, kw_only=True):
@@ -329,6 +331,7 @@ async def _convert_review(review: AccessReview) -> AccessReviewResponse:
             in_use=reviewed.is_in_use,
             last_used_at=reviewed.last_used_at,
             usage_unknown=reviewed.is_usage_unknown,
+            sync_issuer=reviewed.token.sync_permission.issuer if reviewed.token.sync_permission else "",
             keeps_secret=reviewed.keeps_secret_without(review.history.person),
         )
         async for reviewed in CooperativeIterator(credentials.tokens)

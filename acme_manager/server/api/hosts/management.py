@@ -37,6 +37,7 @@ from acme_manager.server.actions.hosts.management import (
     request_redeployment,
     revoke_tokens_and_remove_host,
 )
+from acme_manager.server.actions.hosts.sync_permissions import find_host_permission
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
@@ -89,6 +90,8 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `removable`: true if the owner can remove the host, because it no longer reports. Administrators always can.
     - `can_redeploy`: true for a destination whose agent can deploy its certificates again on request.
     - `token_ids`: the tokens with which the host reports.
+    - `sync_issuer`: the issuer from which the host may get certificates for the names that it answers for; otherwise
+      empty. `sync_obstacle` says why the host can't use that permission, if so.
     - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
       administrators get this field, and only for a single host.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
@@ -113,6 +116,8 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     removable: bool
     can_redeploy: bool
     token_ids: list[str]
+    sync_issuer: str
+    sync_obstacle: str
     deployment_count: int
     deployments: list[DeploymentResponse]
     unmanaged_certificates: list[UnmanagedCertificate]
@@ -398,7 +403,10 @@ async def create_enrollment_token() -> Response:
     params = await read_json_body(EnrollmentParams, strict=True)
     target = require_target(params.target)
     if target.group is not TargetGroup.TRUST:
-        enrollment = await create_enrollment(viewer, params.to_certificate_id(parse_owner(viewer)), target)
+        certificate_id = params.to_certificate_id(parse_owner(viewer))
+        enrollment = await create_enrollment(viewer, certificate_id, target, allow_sync=params.allow_sync)
+    elif params.allow_sync:
+        raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'allow_sync'", "allow_sync")
     elif params.name or params.domain:
         raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'name' and 'domain'", "target")
     else:
@@ -482,6 +490,7 @@ async def show_enrollment_progress() -> Response:
 
 
 def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: int | None = None) -> HostResponse:
+    sync = find_host_permission(host.owner, host.name)
     return HostResponse(
         owner=host.owner,
         name=host.name,
@@ -500,6 +509,8 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         removable=host.gone,
         can_redeploy=host.redelivers,
         token_ids=current_services().hosts.token_users.list_token_ids(host.owner, host.name),
+        sync_issuer=sync.permission.issuer if sync else "",
+        sync_obstacle=sync.obstacle if sync else "",
         deployment_count=len(host.certificates),
         deployments=[
             build_deployment_response(host.name, deployment) for deployment in host.certificates[:max_deployments]

@@ -38,6 +38,7 @@ from acme_manager.server.actions.hosts.migrations import (
     start_orders,
     submit_proposal,
 )
+from acme_manager.server.actions.hosts.sync_permissions import grant_permission_of_migration
 from acme_manager.server.api.hosts.agent_exchange import announces_nodes
 from acme_manager.server.http_server.endpoint import get_shareable_server_url
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
@@ -140,6 +141,7 @@ async def grant_host_certificates() -> Response:
     host = await identify_enrolling_host(migration.host, migration.machine_id, current_token)
     migrations = current_services().features.migrations
     token, bearer = await migrations.grants.grant_issued(migration.id, host)
+    token = await grant_permission_of_migration(migration.id, host, token)
     is_new = bool(bearer) and token.id != migration.token_id
     audit_host_token(current_token, token, require_confirmer(migration) if is_new else None)
     return json_response(replace(build_migration_status(migration), token=bearer))

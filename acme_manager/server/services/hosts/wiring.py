@@ -63,7 +63,12 @@ class HostServices:
 def build_sync_permissions(deps: NodeDeps, core: CoreServices, access: AccessServices) -> SyncPermissions:
     """Build the service for the permissions of hosts."""
     return SyncPermissions(
-        deps=deps, identities=access.identities, reports=core.host_reports, token_users=core.token_users
+        deps=deps,
+        tokens=access.tokens,
+        authorization=core.certificates.authorization,
+        identities=access.identities,
+        reports=core.host_reports,
+        token_users=core.token_users,
     )
 
 

@@ -85,7 +85,7 @@ from acme_manager.server.web.certificates.offered_actions import (
 )
 from acme_manager.server.web.certificates.order_history import format_attempt_for_template
 from acme_manager.server.web.hosts.client_certificates import is_client_only_chain
-from acme_manager.server.web.hosts.target_choice import build_target_choice
+from acme_manager.server.web.hosts.target_choice import build_target_choice, can_offer_sync
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page
 from acme_manager.server.web.rendering.impact_confirmation import ImpactNotConfirmed, require_confirmed_impact
 from acme_manager.server.web.rendering.page import (
@@ -293,6 +293,7 @@ async def _build_actions_context(
         "tab": _get_selected_tab(has_installation=bool(installation)),
         "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},
         "installation": installation,
+        "offers_sync": installation is not None and can_offer_sync(viewer, record, installation.selected),
         "sharing_advice": explain_unshareable(record),
         "endpoint": endpoint,
         "is_client_only": is_client_only,

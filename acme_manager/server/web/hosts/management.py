@@ -4,8 +4,9 @@
 host is dismissed or removed. Removing a host revokes its token. Machines that share a name are distinguished by their
 certificate downloads.
 
-`/ui/host-add` generates the install command for a certificate, and shows the progress of its hosts live. The command
-fetches a script (install_scripts.py), which runs the agent's `setup`.
+`/ui/host-add` starts with the form for a whole host (migrations.py). The page also generates the install command for a
+certificate, and shows the progress of its hosts live. The command fetches a script (install_scripts.py), which runs the
+agent's `setup`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from acme_manager.domain.hosts.service_snippets import (
     get_entry_file_stem,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.targets.catalogue import list_offered_targets, require_target
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch
 from acme_manager.domain.targets.model import Target, TargetGroup
 from acme_manager.domain.text.search import parse_search_terms
@@ -74,8 +75,10 @@ from acme_manager.server.services.access.tokens.versions import compute_secret_v
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.web.access.viewer import get_current_viewer, reauthenticate_viewer
+from acme_manager.server.web.hosts.migrations import build_whole_host_form
 from acme_manager.server.web.hosts.rows import build_host_row, can_submit_host_forms
-from acme_manager.server.web.hosts.target_choice import list_target_sections
+from acme_manager.server.web.hosts.sync_permissions import build_sync_permission_card
+from acme_manager.server.web.hosts.target_choice import can_offer_sync, list_target_sections
 from acme_manager.server.web.rendering.features import get_features_in_use
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page, read_authenticated_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page, render_page_or_json, wants_json
@@ -160,6 +163,7 @@ async def show_host_page() -> Response:
         viewer,
         host,
         row=build_host_row(viewer, host, newest_agent_version),
+        sync_card=await build_sync_permission_card(viewer, host.owner, host.name),
         page=await paginate(host.certificates, attrgetter("sort_key")),
     )
 
@@ -307,12 +311,19 @@ async def submit_generate_install_command() -> Response:
         enrollment = await create_trust_enrollment(viewer, owner, form["issuer"], target)
         return await _render_trust_target_page(viewer, target, form["issuer"], enrollment)
     certificate_key = form.sent.get("certificate", "")
+    if not certificate_key:
+        error = InvalidRequest("choose the certificate to install", "certificate")
+        current_request().set_failure(error, str(error))
+        return await _render_add_host_page(viewer, None, target, error=error)
     if target.key_types or not target.has_install_command:
         certificate = _find_visible_certificate(viewer, certificate_key)
         if not target.has_install_command or explain_key_mismatch(target, certificate):
             current_request().skip_audit_as_unchanged()  # no token is created
             return redirect_to(build_certificate_page_url(certificate, tab="installation", target=target.id))
-    enrollment = await create_enrollment(viewer, CertificateId.from_key(certificate_key), target)
+    allow_sync = form.is_checked("allow_sync") and can_offer_sync(
+        viewer, _find_visible_certificate(viewer, certificate_key), target
+    )
+    enrollment = await create_enrollment(viewer, CertificateId.from_key(certificate_key), target, allow_sync=allow_sync)
     return await _render_add_host_page(
         viewer,
         enrollment.certificate,
@@ -320,6 +331,7 @@ async def submit_generate_install_command() -> Response:
         enrollment.command,
         enrollment.expires,
         enrollment_id=enrollment.code.host_id,
+        grants_sync=allow_sync,
     )
 
 
@@ -374,6 +386,8 @@ async def _render_add_host_page(
     expires: datetime | None = None,
     *,
     enrollment_id: str = "",
+    grants_sync: bool = False,
+    error: InvalidRequest | None = None,
 ) -> Response:
     """Render the page. `enrollment_id` identifies the last command's token, whose host may have reported an error."""
     services = current_services()
@@ -389,9 +403,17 @@ async def _render_add_host_page(
         )
         key_on_host_count = services.hosts.enrollment.count_with_key_on_host(viewer.read_access)
     options = ((choice.key, _describe_certificate_choice(choice)) for choice in installable)
+    sync_issuers = services.hosts.sync_permissions.list_issuers(viewer.get_acting_token(viewer.owner))
+    offers_whole_host = not certificate and target.id == DEFAULT_TARGET_ID and viewer.can_manage_tokens()
     return await render_page(
         "hosts/add.html",
         viewer,
+        whole_host=await build_whole_host_form(viewer, Form({})) if offers_whole_host else None,
+        offers_sync=any(
+            choice.next_issuer in sync_issuers for choice in ([certificate] if certificate else installable)
+        ),
+        grants_sync=grants_sync,
+        failure=error,
         certificate=certificate,
         certificate_options=sorted(options, key=itemgetter(1)),
         has_more_certificates=len(installable) == _MAX_CERTIFICATE_CHOICES,

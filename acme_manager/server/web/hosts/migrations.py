@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest
@@ -35,20 +36,42 @@ from acme_manager.server.web.rendering.page import redirect_to, render_page
 routes = Blueprint("ui_migrations", __name__, url_prefix="/ui")
 
 
+class WholeHostForm(msgspec.Struct, frozen=True, kw_only=True):
+    """The choices and values of the form that creates an install command without a certificate."""
+
+    owners: Sequence[str]
+    issuer_options: list[tuple[str, str]]
+    sync_issuers: list[str]
+    owner: str
+    issuer: str
+    names: str
+    allow_sync: bool
+
+
+async def build_whole_host_form(viewer: Viewer, form: Form, *, is_submitted: bool = False) -> WholeHostForm:
+    """Return the form with its defaults, or as it was submitted."""
+    choices = await list_migration_choices(viewer, viewer.owner)
+    return WholeHostForm(
+        owners=choices.owners,
+        issuer_options=[(issuer.name, issuer.name) for issuer in choices.issuers],
+        sync_issuers=_list_sync_issuers(viewer, viewer.owner),
+        owner=form["owner"],
+        issuer=form["issuer"] or await choose_migration_issuer(viewer, choices),
+        names=form["names"],
+        allow_sync=form.is_checked("allow_sync") or not is_submitted,
+    )
+
+
+def _list_sync_issuers(viewer: Viewer, owner: str) -> list[str]:
+    return current_services().hosts.sync_permissions.list_issuers(viewer.get_acting_token(owner))
+
+
 @form_page(routes, "host-migrate")
 async def show_migration_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for the owner, the issuer and any names."""
     viewer.require_token_manager(viewer.owner)
-    choices = await list_migration_choices(viewer, viewer.owner)
-    return await render_page(
-        "hosts/migrate.html",
-        viewer,
-        form=form,
-        owners=choices.owners,
-        issuer_options=[(issuer.name, issuer.name) for issuer in choices.issuers],
-        issuer=form["issuer"] or await choose_migration_issuer(viewer, choices),
-        failure=error,
-    )
+    content = await build_whole_host_form(viewer, form, is_submitted=error is not None)
+    return await render_page("hosts/migrate.html", viewer, whole_host=content, failure=error)
 
 
 @routes.post("/host-migrate")
@@ -60,7 +83,8 @@ async def submit_create_migration() -> Response:
     form.reject_private_keys()
     await current_services().access.tokens.scanner.reject_credentials_in_fields(form.fields)
     names = tuple(line for line in form["names"].splitlines() if line.strip())
-    params = MigrationParams(owner=form["owner"], issuer=form["issuer"], names=names)
+    allow_sync = form.is_checked("allow_sync") and form["issuer"] in _list_sync_issuers(viewer, form["owner"])
+    params = MigrationParams(owner=form["owner"], issuer=form["issuer"], names=names, allow_sync=allow_sync)
     try:
         created = await create_migration(viewer, params)
     except (InvalidRequest, Conflict) as error:

@@ -7,10 +7,12 @@ from collections.abc import Sequence
 import msgspec
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.targets.catalogue import list_offered_targets, require_target
+from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import explain_obstacle, is_installable
 from acme_manager.domain.targets.model import Guide, Target, TargetGroup
+from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.targets import build_target_guides
+from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
 
 _SCRIPT_TARGET_ID = "script"
@@ -77,6 +79,12 @@ def build_target_choice(
         guides=build_target_guides(selected, certificate),
         client_guides=build_target_guides(require_target(_CLIENT_TARGET_ID), certificate) if is_for_clients else (),
     )
+
+
+def can_offer_sync(viewer: Viewer, certificate: Certificate, target: Target) -> bool:
+    """Return True if a form can let the certificate's host get further certificates. Only web servers have sites."""
+    issuers = current_services().hosts.sync_permissions.list_issuers(viewer.get_acting_token(certificate.owner))
+    return target.id == DEFAULT_TARGET_ID and certificate.next_issuer in issuers
 
 
 async def build_guides_with_token(certificate: Certificate, bearer: str, *, is_for_agent: bool) -> Sequence[Guide]:

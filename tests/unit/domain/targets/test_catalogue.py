@@ -123,6 +123,7 @@ async def test_further_acme_sh_device_needs_only_an_entry(monkeypatch: pytest.Mo
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
-        page = await admin.submit((await admin.get("host-add?target=shelf")).form("host-add"))
+        form = (await admin.get("host-add?target=shelf")).form("host-add")
+        page = await admin.submit(form, certificate="alice/test/example.com")
         assert "| sudo sh -s -- --target=shelf" in page.id("install-command").text
         assert "--shelf-pin-file=FILE" in page.id("install-command").text

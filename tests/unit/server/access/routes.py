@@ -309,6 +309,19 @@ HOST_API = (
     Route("GET /api/v1/hosts/<owner>/<name>", READERS, path=HOST_PATH),
     Route("DELETE /api/v1/hosts/<owner>/<name>", WRITERS, path=HOST_PATH, given=harness.given_departed_host),
     Route("POST /api/v1/hosts/<owner>/<name>/redeploy", WRITERS, path=f"{HOST_PATH}/redeploy"),
+    Route("GET /api/v1/hosts/sync-issuers", OVERSEERS),
+    Route(
+        "PUT /api/v1/hosts/<owner>/<name>/sync-permission",
+        ADMINISTRATOR,
+        path=f"{HOST_PATH}/sync-permission",
+        json={"allow_sync": True, "issuer": "test"},
+    ),
+    Route(
+        "PUT /api/v1/token/<token_id>/sync-permission",
+        ADMINISTRATOR,
+        path="/api/v1/token/{host_token}/sync-permission",
+        json={"allow_sync": True, "issuer": "test"},
+    ),
     Route("POST /api/v1/hosts/dismiss-offline", WRITERS, given=harness.given_offline_host),
     Route("GET /api/v1/hosts/tokens-without-host", OVERSEERS),
     Route("GET /api/v1/hosts/unreported", OVERSEERS),
@@ -879,6 +892,7 @@ HOST_PAGES = (
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
+    Route("POST /ui/host-sync-permission", MANAGERS, form={**HOST_OF_SHOP, "allow_sync": "on", "issuer": "test"}),
     Route("GET /ui/host-migrate", MANAGERS | Principal.OTHER_MEMBER),
     Route("POST /ui/host-migrate", MANAGERS, form={"owner": "shop", "issuer": "test"}),
     Route(

@@ -123,6 +123,8 @@ class TokenBuilder:
             token_name=params.token_name,
             machine=params.machine,
         )
+        if old is not None and old.username == token.username:
+            token = attrs.evolve(token, sync_permission=old.sync_permission)
         token = apply_installs(self._deps, token, old, get_sent_installs(params, sent_fields, old))
         token = token.with_added_certificates(certificates)
         await self._support.wait_for_field_support(installs=token.has_read_only_bindings)

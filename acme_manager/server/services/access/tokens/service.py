@@ -324,6 +324,10 @@ class Tokens:
             if person.has_obtained(token.origin):
                 provenance = replace(provenance, origin=token.origin.with_creator_of(successor))
             token = attrs.evolve(token, created_by=provenance.origin.creator, stored_provenance=provenance)
+            permission = token.sync_permission
+            if permission is not None and person.has_obtained(permission.granted_by):
+                granted_by = permission.granted_by.with_creator_of(successor)
+                token = attrs.evolve(token, sync_permission=replace(permission, granted_by=granted_by))
             await self._writer.update_keeping_secret(token, version)
 
     @asynccontextmanager

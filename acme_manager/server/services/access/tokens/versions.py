@@ -33,6 +33,7 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
         "names": token.domains,
         "issuers": token.issuers,
         "installs" if token.has_read_only_bindings else "certificates": token.certificates,
+        **({"sync issuer": token.sync_permission.issuer} if token.sync_permission else {}),
         "valid for": token.duration,
         "rate limit": f"{token.rate_limit_max_requests or ''} {token.rate_limit_window}".strip(),
         "renewable until": token.renewal.until if token.renewal else "",

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.binding import BindingGrant
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, Certificate, CertificateId, CertificateParams
 from acme_manager.domain.hosts.migration import (
@@ -130,6 +131,8 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     selections: tuple[Selection, ...] = ()
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
+    sync_permission: SyncPermission | None = None  # which the install command grants together with the token
+    sync_token_id: str = ""  # of the token that has received that permission
     legacy_grants: tuple[str, ...] = msgspec.field(default=(), name="granted_keys")  # only for `legacy_grants.py`
     sync: SyncDetails | None = None
 

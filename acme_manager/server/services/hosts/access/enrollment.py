@@ -16,6 +16,7 @@ from itertools import islice, takewhile
 from operator import attrgetter
 
 import attrs
+import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -38,6 +39,7 @@ from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.access.session import compute_truncated_sha256
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
 from acme_manager.domain.cluster import formats
@@ -66,6 +68,7 @@ from acme_manager.server.services.state.state import ClusterState
 _NAMES_FIELD = "names_digest"
 _UID_FIELD = "certificate_uid"
 _ISSUER_FIELD = "certificate_issuer"
+_SYNC_PERMISSION_FIELD = "sync_permission"
 _MAX_ERROR_CHARACTERS = 500  # of an enrollment error that a host reports
 
 
@@ -113,23 +116,21 @@ class HostEnrollment:
     sync_permissions: SyncPermissions
 
     async def create_enrollment_code(
-        self, certificate: Certificate, creator: InstallCommandCreator
+        self, certificate: Certificate, creator: InstallCommandCreator, sync_permission: SyncPermission | None = None
     ) -> tuple[InvitationCode, datetime]:
         """Return a new enrollment code and its expiry time. Raises InvalidRequest, RateLimited and storage errors."""
         if not is_shareable(certificate):
             raise InvalidRequest(explain_unshareable(certificate))
         code = InvitationCode.generate()
-        expires = await self.invitations.create_invitation(
-            code.host_id,
-            certificate.key,
-            creator_fields={
-                **creator.to_record_fields(),
-                _NAMES_FIELD: _digest_names(certificate),
-                _UID_FIELD: certificate.ref.uid,
-                _ISSUER_FIELD: certificate.issuer,
-            },
-        )
-        return code, expires
+        fields = {
+            **creator.to_record_fields(),
+            _NAMES_FIELD: _digest_names(certificate),
+            _UID_FIELD: certificate.ref.uid,
+            _ISSUER_FIELD: certificate.issuer,
+        }
+        if sync_permission is not None:
+            fields[_SYNC_PERMISSION_FIELD] = msgspec.json.encode(sync_permission).decode()
+        return code, await self.invitations.create_invitation(code.host_id, certificate.key, creator_fields=fields)
 
     async def create_trust_code(
         self, owner: str, issuer: str, creator: InstallCommandCreator
@@ -212,17 +213,40 @@ class HostEnrollment:
         by = f"{by}, by '{host.name}'"
         if host.token is None or host.needs_new_token(owner):
             async with self.creating_host_token(host, owner, certificates, origin, invitation.id) as (token, bearer):
+                granted_token = await self._grant_offered_sync(invitation, host, token)
                 # Redeem the invitation last, so that the code can be used again after a failure.
                 await self.invitations.redeem_invitation(invitation, by)
-            return token, bearer
+            return granted_token, bearer
         needs_grant = certificate is not None and self.needs_grant(host, certificate)
         if certificate is not None:
             await self.tokens.add_further_grants(host.token.id, {certificate.ref.uid: [INSTALL_COMMAND_GRANT]})
         await self.invitations.redeem_invitation(invitation, by)
-        if not needs_grant:
-            return host.token, ""
-        self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
-        return await self.tokens.grant_certificates(host.token.id, certificates, origin), ""
+        token = host.token
+        if needs_grant:
+            self.commands.require_authorized_creator(invitation)  # the creator may have been offboarded meanwhile
+            token = await self.tokens.grant_certificates(token.id, certificates, origin)
+        return await self._grant_offered_sync(invitation, host, token), ""
+
+    async def _grant_offered_sync(self, invitation: Invitation, host: EnrollingHost, token: Token) -> Token:
+        if _SYNC_PERMISSION_FIELD not in invitation.record:
+            return token
+        permission = msgspec.json.decode(invitation.record[_SYNC_PERMISSION_FIELD], type=SyncPermission)
+        return await self.grant_sync(host, token, permission, InstallCommandCreator.from_invitation(invitation))
+
+    async def grant_sync(
+        self, host: EnrollingHost, token: Token, permission: SyncPermission, creator: InstallCommandCreator
+    ) -> Token:
+        """Give a host's token the permission of its install command, and return the token.
+
+        A token that can't have the permission, such as a shared token, stays unchanged, and the setup continues.
+        Raises AccessDenied, TokenNotFound and storage errors.
+        """
+        may_be_shared = host.token is not None and host.token.id == token.id and host.is_cloned
+        if may_be_shared or self.sync_permissions.explain_refusal(token, permission):
+            return token
+        async with self.tokens.track_change():
+            self.commands.require_right_to_enroll(creator)
+            return await self.sync_permissions.grant(token, permission)
 
     @asynccontextmanager
     async def creating_host_token(

@@ -1,18 +1,23 @@
-"""Decides what a host may order with its permission to get certificates for the names that it answers for."""
+"""A host's permission to get certificates for the names that it answers for: who can grant it, and what it allows."""
 
 from __future__ import annotations
 
 import shlex
+from functools import partial
 
 import attrs
+from msgspec.structs import replace
 
-from acme_manager.common.errors import AccessDenied
-from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest
+from acme_manager.domain.access.holder import TokenHolder
+from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, TokenProvenance, has_token_expired
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -24,6 +29,8 @@ class SyncPermissions:
     """The permissions of hosts for `acme-manager-client sync`. Reading works on every node."""
 
     deps: NodeDeps
+    tokens: Tokens
+    authorization: CertificateAuthorizer
     identities: Identities
     reports: HostReportRegistry
     token_users: TokenUsers
@@ -46,25 +53,7 @@ class SyncPermissions:
         obstacle = self.describe_obstacle(token, permission)
         if obstacle:
             raise AccessDenied(f"this host's permission to get certificates for its sites is suspended: {obstacle}")
-        issuers = (escape_glob_pattern(permission.issuer),)
-        is_granted_by_administrator = permission.granted_by.role is CreatorRole.ADMINISTRATOR
-        return Token(
-            id=token.id,
-            token_hash="-",  # noqa: S106 the token has no secret
-            username=token.username,
-            scope=(Scope.CREATE, Scope.UPDATE, Scope.DELETE),
-            issuers=issuers,
-            limits_reading=True,
-            purpose=token.purpose,
-            token_name=token.token_name,
-            machine=token.machine,
-            stored_provenance=TokenProvenance(
-                origin=permission.granted_by,
-                host=token.enrolled_host,
-                granted_issuers=issuers if is_granted_by_administrator else (),
-                issuer_uids=(permission.issuer_uid,),
-            ),
-        )
+        return _build_acting_token(token, permission)
 
     def describe_obstacle(self, token: Token, permission: SyncPermission) -> str:
         """Return why a host can't use a permission, with the fix; empty if the host can."""
@@ -75,13 +64,80 @@ class SyncPermissions:
             return f"the issuer '{issuer}' was deleted or renamed. {advice}"
         if not self.deps.settings.issuers[issuer].can_use_builtin_http01:
             return f"the issuer '{issuer}' doesn't use the built-in HTTP-01 responder. {advice}"
-        hosts = self._list_online_agents(token)
-        if len(hosts) > 1:
+        if permission.granted_by.role is CreatorRole.MEMBER and self.deps.state.teams.get(token.username) is None:
+            return f"a member of the deleted team '{token.username}' has granted the permission. {advice}"
+        if len(self._list_online_agents(token)) > 1:
             return (
-                f"several hosts share the token {token.id} ({format_truncated_name_list(hosts)}), and could change "
-                "each other's certificates. Give each host its own token"
+                f"several hosts share the token {token.id}, and could change each other's certificates. Give each "
+                "host its own token"
             )
         return ""
+
+    def list_issuers(self, caller: Token) -> list[str]:
+        """Return the issuers for which a person with these rights can grant the permission."""
+        if not (self._is_supported and self.deps.settings.common.server_managed_keys):
+            return []
+        return [
+            name
+            for name, issuer in self.deps.settings.issuers.items()
+            if issuer.can_use_builtin_http01 and self.authorization.may_use_issuer(caller, name)
+        ]
+
+    @property
+    def _is_supported(self) -> bool:
+        return self.tokens.support.cluster_supports_format(formats.SITE_SYNC)
+
+    def build_permission(self, caller: Token, issuer: str, granted_by: CredentialOrigin) -> SyncPermission:
+        """Return the permission that a person with the rights of `caller` grants. Raises Conflict, InvalidRequest."""
+        if not self._is_supported:
+            raise Conflict(
+                "a host can't be allowed to get certificates while some nodes run an older release: upgrade all "
+                "nodes first"
+            )
+        issuers = self.list_issuers(caller)
+        if issuer not in issuers:
+            advice = f"choose one of {', '.join(issuers)}" if issuers else f"'{caller.username}' has no such issuer"
+            raise InvalidRequest(
+                "the permission to get certificates needs an ACME issuer with the built-in HTTP-01 responder, and keys "
+                f"that the server generates: {advice}",
+                "issuer",
+            )
+        issuer_uid = self.identities.get(ObjectKind.ISSUER, issuer).uid
+        return SyncPermission(issuer=issuer, issuer_uid=issuer_uid, granted_by=granted_by)
+
+    def explain_refusal(self, token: Token, permission: SyncPermission) -> str:
+        """Return why a token can't be given a permission, with the fix; empty if it can."""
+        if Scope.READ not in token.scope or token.holder is TokenHolder.ACME_CLIENT:
+            return f"the token {token.id} can't install certificates. Use an agent's token with the scope 'read'"
+        if not self.authorization.may_use_issuer(_build_acting_token(token, permission), permission.issuer):
+            return f"the token {token.id} may not use the issuer. Add '{permission.issuer}' to the team's issuers"
+        return self.describe_obstacle(token, permission)
+
+    async def grant(self, token: Token, permission: SyncPermission) -> Token:
+        """As the leader, store a permission, and return the token. Raises Conflict, TokenNotFound, storage errors."""
+        refusal = self.explain_refusal(token, permission)
+        if refusal:
+            raise Conflict(f"the permission to get certificates was not granted: {refusal}")
+        await self.tokens.change_keeping_secret(token.id, partial(_add_permission, permission))
+        return self.tokens.get_token(token.id)
+
+    async def withdraw(self, token_id: str) -> Token:
+        """As the leader, remove any permission, and return the token. Raises TokenNotFound and storage errors."""
+        await self.tokens.change_keeping_secret(token_id, partial(attrs.evolve, sync_permission=None))
+        return self.tokens.get_token(token_id)
+
+    def list_host_tokens(self, owner: str, host_name: str, *, include_replaced: bool = False) -> list[Token]:
+        """Return the valid tokens with which an agent reports under a name. A destination has none.
+
+        `include_replaced` adds the tokens that have done so earlier, and that no other host uses.
+        """
+        tokens = {}
+        for host in self.reports.reports_of_host(owner, host_name):
+            for token in () if host.report.delivering_host else self.token_users.list_valid_tokens(host):
+                is_current = token.id not in host.former_senders
+                if is_current or (include_replaced and not self.token_users.list_current_reports(token)):
+                    tokens[token.id] = token
+        return list(tokens.values())
 
     def format_grant_command(self, token: Token) -> str:
         """Return the command that grants the permission to a token's host."""
@@ -92,3 +148,33 @@ class SyncPermissions:
         """Return a name for each machine that reports with a token. The destinations of an agent are no machines."""
         hosts = (host for host in self.token_users.list_current_reports(token) if not host.report.delivering_host)
         return sorted(host.report.host for host in hosts if not self.reports.is_offline(host))
+
+
+def _build_acting_token(token: Token, permission: SyncPermission) -> Token:
+    issuers = (escape_glob_pattern(permission.issuer),)
+    # As for the token's own issuers, a member who has obtained the secret gets no restricted issuer.
+    is_granted_by_administrator = CreatorRole.MEMBER not in {permission.granted_by.role, token.origin.role}
+    return Token(
+        id=token.id,
+        token_hash="-",  # noqa: S106 the token has no secret
+        username=token.username,
+        scope=(Scope.CREATE, Scope.UPDATE, Scope.DELETE),
+        issuers=issuers,
+        limits_reading=True,
+        purpose=token.purpose,
+        token_name=token.token_name,
+        machine=token.machine,
+        stored_provenance=TokenProvenance(
+            origin=permission.granted_by,
+            host=token.enrolled_host,
+            granted_issuers=issuers if is_granted_by_administrator else (),
+            issuer_uids=(permission.issuer_uid,),
+        ),
+    )
+
+
+def _add_permission(permission: SyncPermission, token: Token) -> Token:
+    """Return a token with a permission. `enrolled_by` makes the token part of the granting person's offboarding."""
+    enrolled_by = tuple(dict.fromkeys((*token.provenance.enrolled_by, permission.granted_by.creator)))
+    provenance = replace(token.provenance, enrolled_by=enrolled_by)
+    return attrs.evolve(token, sync_permission=permission, stored_provenance=provenance)

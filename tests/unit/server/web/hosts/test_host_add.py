@@ -234,13 +234,13 @@ async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> N
         )
         admin = await administrator(api)
         options = (await admin.get("host-add")).id("in-certificate").all("option")
-        assert [option["value"] for option in options] == [KEY]
+        assert [option["value"] for option in options] == ["", KEY]
         for number in range(500):
             api.harness.state.publish_certificate(
                 Certificate(owner=f"o{number % 7}", issuer="test", domain=f"{number}.test")
             )
         page = await admin.get("host-add")
-        names = [option.text for option in page.id("in-certificate").all("option")]
+        names = [option.text for option in page.id("in-certificate").all("option")[1:]]
         assert names == sorted(names)
         assert "This list is incomplete" in page.text
         for page in (PAGE, "host-add"):

@@ -124,7 +124,9 @@ async def test_add_host_form_leads_to_the_tab_if_there_is_no_command(target_id: 
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(key_type="ec256"))
         admin = await administrator(api)
-        page = await admin.submit((await admin.get("host-add")).form("host-add"), target=target_id)
+        page = await admin.submit(
+            (await admin.get("host-add")).form("host-add"), certificate="alice/test/example.com", target=target_id
+        )
         assert page.goes_to == f"{PAGE}&target={target_id}"
         assert not await api.services.hosts.enrollment.commands.list_open_commands()
 
@@ -209,8 +211,8 @@ async def test_add_host_page_offers_no_certificate_of_the_server() -> None:
         params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
         await api.harness.certificates.request(SERVER_CALLER, params)
         page = await (await administrator(api)).get("host-add")
-        assert "Get certificates for a host" in page.text
-        assert "choose below" not in page.text
+        assert page.form("host-migrate")
+        assert "Install an existing certificate" not in page.text
         assert "No install command" not in page.text
 
 

@@ -1,0 +1,50 @@
+"""The card on a host's page that shows and changes the host's permission to get certificates for its sites."""
+
+from __future__ import annotations
+
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.hosts.sync_permissions import (
+    HostSyncPermission,
+    SyncPermissionParams,
+    change_host_permission,
+    find_host_permission,
+    list_sync_issuers,
+)
+from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.web.rendering.forms import Form, form_handler
+from acme_manager.server.web.rendering.page import redirect_to
+
+routes = Blueprint("ui_sync_permissions", __name__, url_prefix="/ui")
+
+
+class SyncPermissionCard(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's permission, if any, and the issuers for which the viewer can grant the permission."""
+
+    current: HostSyncPermission | None
+    issuer_options: list[tuple[str, str]] = []
+    default_issuer: str = ""
+
+
+async def build_sync_permission_card(viewer: Viewer, owner: str, host: str) -> SyncPermissionCard:
+    """Return the content of the card. A destination has no token of its own, and gets no choices."""
+    current = find_host_permission(owner, host)
+    has_token = bool(current_services().hosts.sync_permissions.list_host_tokens(owner, host))
+    if not (has_token and viewer.can_manage_tokens(owner)):
+        return SyncPermissionCard(current=current)
+    choices = await list_sync_issuers(viewer, owner)
+    default_issuer = current.permission.issuer if current else choices.default_issuer
+    options = [(issuer, issuer) for issuer in choices.issuers]
+    return SyncPermissionCard(current=current, issuer_options=options, default_issuer=default_issuer)
+
+
+@form_handler(routes, "host-sync-permission", "host.update")
+async def submit_sync_permission(viewer: Viewer, form: Form) -> Response:
+    """Grant or withdraw a host's permission."""
+    params = SyncPermissionParams(allow_sync=form.is_checked("allow_sync"), issuer=form["issuer"])
+    host = form.sent.get("host", "")
+    owner = form.sent.get("owner", "")
+    await change_host_permission(viewer, owner, host, params)
+    return redirect_to("host", owner=owner, host=host, flash="sync-allowed" if params.allow_sync else "sync-withdrawn")
