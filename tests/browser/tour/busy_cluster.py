@@ -140,7 +140,9 @@ def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("hosts", admin, "hosts")
     yield Scene("hosts-no-match", admin, "hosts?q=zzzz")
     yield Scene("host", admin, f"host?{_HOST}")
+    yield Scene("host-sync-permission", admin, f"host?{_HOST}", click("#sync-permission summary"))
     yield Scene("host-add", admin, "host-add")
+    yield Scene("host-add-error", admin, "host-add", submit("Continue with this certificate"), status=400)
     yield Scene("host-acme-target", admin, "host-add?target=simple-acme")
     install = f"host-add?certificate={'/'.join(SHOP.values())}"
     yield Scene("host-install-command", admin, install, submit("Get the install command"))
