@@ -275,7 +275,7 @@ async def _choose_challenge_of_change(migration: Migration, selection: Selection
     current = migrations.rights.find_issued(migration, selection)
     if current is None:  # the order reports the error
         return selection
-    params = migration.build_update(replace(selection, dns_challenge=""), current, selection.names)
+    params = migration.build_update(replace(selection, dns_challenge=""), current)
     params, _ = await complete_update(Viewer.from_token(caller), caller, params, current)
     route_names = await migrations.planner.list_route_names(caller, params)
     return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))

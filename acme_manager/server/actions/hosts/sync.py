@@ -54,7 +54,13 @@ def build_draft(host: SyncingHost, proposal: HostProposal) -> Migration:
     now = services.clock.now()
     uids = filter(None, (proposed.changed_uid for proposed in proposal.certificates))
     changed = tuple(
-        ChangedCertificate(uid=certificate.ref.uid, key=certificate.key, names=list_certificate_names(certificate))
+        ChangedCertificate(
+            uid=certificate.ref.uid,
+            key=certificate.key,
+            names=list_certificate_names(certificate),
+            dns_challenge=certificate.dns_challenge,
+            http_challenge=certificate.http_challenge,
+        )
         for certificate in (services.features.migrations.sync_rules.find_installed(host, uid) for uid in uids)
         if certificate is not None
     )

@@ -15,7 +15,11 @@ from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificat
 from acme_manager.domain.hosts.sync import ExaminedCertificate, SyncExamination, SyncExaminationParams
 from acme_manager.server.actions.hosts.sync import build_draft, require_sync_format
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.features.migrations.record import Migration, with_further_names
+from acme_manager.server.services.features.migrations.record import (
+    Migration,
+    list_certificate_names,
+    with_further_names,
+)
 from acme_manager.server.services.features.migrations.sync_rules import SyncingHost
 from acme_manager.server.services.features.migrations.validation import normalize_sync_request
 
@@ -102,16 +106,12 @@ async def _examine_change(host: SyncingHost, proposed: ProposedCertificate) -> E
     except Conflict as error:
         return ExaminedCertificate(refusal=str(error))
     requested = with_further_names(current, proposed.names)
-    refusal = _predict_refusal(requested)
-    try:
-        await rules.require_droppable(host, current, proposed.names)
-    except Conflict as error:
-        refusal = str(error)
+    is_unchanged = set(list_certificate_names(current)) == set(proposed.names)
     reason = await rules.explain_uncovered_change(host, current, proposed.names) or _predict_denial(host, requested)
     return ExaminedCertificate(
         confirmation_reason=reason,
-        refusal=refusal,
-        needs_route=not reason or _uses_route(requested),
+        refusal=_predict_refusal(requested),
+        needs_route=_uses_route(requested) if reason or is_unchanged else True,
         other_holders=tuple(await rules.list_other_holders(host, current, proposed.names)),
     )
 

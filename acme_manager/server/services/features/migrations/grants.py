@@ -26,6 +26,7 @@ from acme_manager.server.services.features.migrations.record import Migration, S
 from acme_manager.server.services.features.migrations.removals import SyncRemovals
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.validation import clean_host_lines
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost, HostEnrollment
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
@@ -45,6 +46,7 @@ class MigrationGrants:
     rights: MigrationRights
     orders: MigrationOrders
     legacy: LegacyGrants
+    sync_rules: SyncRules
     removals: SyncRemovals
     enrollment: HostEnrollment
     tokens: Tokens
@@ -78,12 +80,19 @@ class MigrationGrants:
 
     async def _grant_to_syncing_host(self, migration: Migration, host: EnrollingHost) -> Token:
         """Extend the token that has submitted a sync. That token already reads the changed certificates."""
-        token = self.rights.get_host(migration).token
+        syncing_host = self.rights.get_host(migration)
+        token = syncing_host.token
         if host.token is None or host.token.id != token.id:
             raise _build_other_token_error(token)
         if all(selection.changed_uid for selection in migration.selections):
             return token
         issued = self._find_authorized_certificates(migration)
+        if migration.uses_permission:  # a permission gives no key that something else has got since the order
+            issued = {
+                selection: certificate
+                for selection, certificate in issued.items()
+                if not await self.sync_rules.list_other_holders(syncing_host, certificate, selection.names)
+            }
         return await self._extend_token(migration, attrs.evolve(host, token=token), issued)
 
     def _find_authorized_certificates(self, migration: Migration) -> dict[Selection, Certificate]:
@@ -184,7 +193,7 @@ class MigrationGrants:
         undone_changes = [
             replace(selection, order=OrderState.ORDERING, error="")
             for selection in migration.selections
-            if selection.key in undone_keys and selection.changed_uid and selection.issued_uid
+            if selection.key in undone_keys and selection.has_changed_names
         ]
         migration = await self.store.save(migration.with_selections(undone_changes))
         if undone_changes:
@@ -231,7 +240,8 @@ class MigrationGrants:
     async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
         """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""
         certificate = self.rights.find_certificate(migration, selection)
-        if certificate is None or selection.reused_uid or await self._has_other_users(migration, certificate):
+        is_from_others = selection.reused_uid and not migration.uses_permission
+        if certificate is None or is_from_others or await self._has_other_users(migration, certificate):
             return
         with record_system_change(self.audit, "certificate.delete", certificate, f"not in use on {migration.host}"):
             await self.deletion.delete(certificate.id, revoke=False, actor=SYSTEM_ACTOR)

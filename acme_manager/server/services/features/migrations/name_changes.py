@@ -8,6 +8,7 @@ from datetime import timedelta
 from http import HTTPStatus
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.common.errors import (
     AccessDenied,
@@ -22,6 +23,7 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.actions import RENAME_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import domain_to_file_name
+from acme_manager.domain.hosts.migration import OrderState
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.log import AuditLog
@@ -41,7 +43,7 @@ from acme_manager.server.services.features.migrations.sync_rules import SyncRule
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-# The host no longer has a site for a dropped name, and has had the name until the change.
+# A host has no site for a name that it has dropped. An early undo gives the host no more than it could have kept.
 _UNVERIFIED_UNDO_PERIOD = timedelta(hours=1)
 
 
@@ -60,41 +62,49 @@ class NameChanges:
     preflight: PreflightChecker
     audit: AuditLog
 
-    async def apply(self, migration: Migration, selection: Selection) -> Certificate:
-        """Give a certificate the selection's names, and return the certificate. Raises AcmeManagerError."""
-        previous_names = migration.get_changed(selection.changed_uid).names
-        return await self._change(migration, selection, previous_names, selection.names, selection.names)
+    async def apply(self, migration: Migration, selection: Selection) -> Selection:
+        """Give a certificate the selection's names, and return the issued selection. Raises AcmeManagerError."""
+        changed = migration.get_changed(selection.changed_uid)
+        current = self._get_certificate(migration, selection)
+        if not _has_names(current, selection.names):  # or else a former leader or a person has made the change
+            params = migration.build_update(selection, current)
+            await self._change(migration, current, changed.names, params, selection.names)
+            selection = replace(selection, has_changed_names=True)
+        await self._rename_after_primary_name(migration, selection)
+        return replace(selection, order=OrderState.ISSUED, issued_uid=changed.uid)
 
     async def undo(self, migration: Migration, selection: Selection) -> None:
         """Give a certificate its previous names back. Raises AcmeManagerError."""
-        previous_names = migration.get_changed(selection.changed_uid).names
+        changed = migration.get_changed(selection.changed_uid)
+        current = self._get_certificate(migration, selection)
         names_to_verify = []
         if self.deps.clock.now() - migration.last_step_at > _UNVERIFIED_UNDO_PERIOD:
-            names_to_verify = [name for name in previous_names if name not in selection.names]
-        await self._change(migration, selection, selection.names, previous_names, names_to_verify)
+            names_to_verify = [name for name in changed.names if name not in selection.names]
+        if not _has_names(current, changed.names):
+            params = migration.build_undo(selection, current)
+            await self._change(migration, current, selection.names, params, names_to_verify)
+        await self._rename_after_primary_name(migration, selection)
+
+    def _get_certificate(self, migration: Migration, selection: Selection) -> Certificate:
+        return self.rules.get_changeable(self.rights.get_host(migration), selection.changed_uid)
 
     async def _change(
         self,
         migration: Migration,
-        selection: Selection,
-        old_names: Sequence[str],
-        names: Sequence[str],
+        current: Certificate,
+        expected_names: Sequence[str],
+        params: CertificateParams,
         names_to_verify: Sequence[str],
-    ) -> Certificate:
-        current = self.rules.get_changeable(self.rights.get_host(migration), selection.changed_uid)
-        current_names = set(list_certificate_names(current))
-        if current_names != set(names):  # or else a former leader has made the change
-            if current_names != set(old_names):
-                raise Conflict(
-                    f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}"
-                )
-            params = migration.build_update(selection, current, names)
-            await self._check_dns(await self._authorize(migration, current, names, names_to_verify), current, params)
-            caller = await self._authorize(migration, current, names, names_to_verify)  # the DNS checks take a while
-            await self._update(migration, caller, current, params)
-        if old_names[0] != names[0]:
-            await self._rename_after_primary_name(migration, selection)
-        return self.rules.get_changeable(self.rights.get_host(migration), selection.changed_uid)
+    ) -> None:
+        if not _has_names(current, expected_names):
+            raise Conflict(f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}")
+        names = [params.domain, *split_comma_list(params.san)]
+        caller = await self._authorize(migration, current, names, names_to_verify)
+        with suppress(ApprovalRequired):  # the edit requests the approval
+            self.authorization.authorize_certificate(caller, with_further_names(current, names))
+            await require_no_dns_fault(self.preflight, caller, attrs.evolve(params, move_to=current.moved_to))
+        caller = await self._authorize(migration, current, names, names_to_verify)  # the DNS checks take a while
+        await self._update(migration, caller, current, params)
 
     async def _authorize(
         self, migration: Migration, current: Certificate, names: Sequence[str], names_to_verify: Sequence[str]
@@ -111,13 +121,6 @@ class NameChanges:
         if not Scope.UPDATE.is_granted_by(caller.scope):
             raise MissingScope(Scope.UPDATE)
         return caller
-
-    async def _check_dns(self, caller: Token, current: Certificate, params: CertificateParams) -> None:
-        """Raise the errors of an edit that the server or the CA would refuse. Approvals are requested later."""
-        with suppress(ApprovalRequired):
-            names = [params.domain, *split_comma_list(params.san)]
-            self.authorization.authorize_certificate(caller, with_further_names(current, names))
-            await require_no_dns_fault(self.preflight, caller, attrs.evolve(params, move_to=current.moved_to))
 
     async def _update(
         self, migration: Migration, caller: Token, current: Certificate, params: CertificateParams
@@ -162,11 +165,13 @@ class NameChanges:
     async def _rename_after_primary_name(self, migration: Migration, selection: Selection) -> None:
         """Give a certificate the ID of a new certificate for its names, unless a person has chosen its name."""
         changed = migration.get_changed(selection.changed_uid)
+        if changed.names[0] == selection.names[0]:
+            return
         original_id = CertificateId.from_key(changed.key)
         stem, _, number = original_id.name.rpartition("-")
         if original_id.name and not (number.isdigit() and stem == domain_to_file_name(changed.names[0])):
             return
-        current = self.rules.get_changeable(self.rights.get_host(migration), selection.changed_uid)
+        current = self._get_certificate(migration, selection)
         new_id = CertificateId(current.owner, current.issuer, current.domain)
         if current.domain == changed.names[0]:  # after an undo
             new_id = original_id
@@ -188,3 +193,7 @@ class NameChanges:
             status=HTTPStatus.OK.value,
         )
         return renamed
+
+
+def _has_names(certificate: Certificate, names: Sequence[str]) -> bool:
+    return set(list_certificate_names(certificate)) == set(names)

@@ -145,8 +145,7 @@ class MigrationOrders:
 
     async def _order_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
         try:
-            certificate = await self._obtain_certificate(migration, selection)
-            result = replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
+            result = await self._order(migration, selection)
         except OutcomeUnknown:  # the host repeats the order
             raise
         except AcmeManagerError as error:
@@ -166,10 +165,12 @@ class MigrationOrders:
             reason = _explain_failure(error, migration, selection)
             warning = f"the certificate keeps the names {format_truncated_name_list(selection.names)}: {reason}"
         async with self.store.lock(migration.id) as stored:
-            current = stored.with_selections([replace(selection, order=OrderState.NOT_ORDERED)])
+            current = stored.with_selections(
+                [replace(selection, order=OrderState.NOT_ORDERED, has_changed_names=bool(warning))]
+            )
             await self.store.save(current.with_warning(warning) if warning else current)
 
-    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
+    async def _order(self, migration: Migration, selection: Selection) -> Selection:
         if selection.is_used_up:
             raise Conflict(
                 f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
@@ -177,6 +178,10 @@ class MigrationOrders:
             )
         if selection.changed_uid:
             return await self.name_changes.apply(migration, selection)
+        certificate = await self._obtain_certificate(migration, selection)
+        return replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
+
+    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
         obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
         if obstacle:  # the issuer may have been edited
             raise Conflict(obstacle)

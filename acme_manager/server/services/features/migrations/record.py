@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timedelta
 
+import attrs
 import msgspec
 from msgspec.structs import replace
 
@@ -57,6 +58,12 @@ def with_further_names(certificate: Certificate, names: Iterable[str]) -> Certif
     return replace(certificate, san=",".join(other_names))
 
 
+def _build_edit(current: Certificate, names: Sequence[str]) -> CertificateParams:
+    settings = {field: getattr(current, field) for field in REQUEST_FIELDS}
+    settings |= {"domain": names[0], "san": ",".join(names[1:])}
+    return CertificateParams(**settings)
+
+
 class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A managed certificate whose key the host would receive, as it was shown to the person who decides."""
 
@@ -81,6 +88,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     route_names: tuple[str, ...] = ()
     reused_uid: str = ""
     changed_uid: str = ""
+    has_changed_names: bool = False  # this selection, and not another edit, has changed the names; false after an undo
     issued_uid: str = ""  # of the ordered or reused certificate, once the order has succeeded
     order: OrderState = OrderState.NOT_ORDERED
     error: str = ""
@@ -217,17 +225,21 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             labels=_build_label(self.grant_id),
         )
 
-    def build_update(self, selection: Selection, current: Certificate, names: Sequence[str]) -> CertificateParams:
-        """Return the edit that gives a selection's certificate these names."""
-        settings = {field: getattr(current, field) for field in REQUEST_FIELDS}
-        settings |= {"domain": names[0], "san": ",".join(names[1:])}
+    def build_update(self, selection: Selection, current: Certificate) -> CertificateParams:
+        """Return the edit that gives a certificate the names of a selection."""
+        params = _build_edit(current, selection.names)
         if self.uses_permission:
-            settings["http_challenge"] = STORED_BUILTIN
-        elif selection.dns_challenge:
-            settings |= {"dns_challenge": selection.dns_challenge, "http_challenge": ""}
-        elif any(name.startswith("*.") for name in names):
-            settings["http_challenge"] = ""
-        return CertificateParams(**settings)
+            return attrs.evolve(params, http_challenge=STORED_BUILTIN)
+        if selection.dns_challenge:
+            return attrs.evolve(params, dns_challenge=selection.dns_challenge, http_challenge="")
+        has_wildcard = any(name.startswith("*.") for name in selection.names)
+        return attrs.evolve(params, http_challenge="") if has_wildcard else params
+
+    def build_undo(self, selection: Selection, current: Certificate) -> CertificateParams:
+        """Return the edit that gives a changed certificate its previous names and challenge."""
+        changed = self.get_changed(selection.changed_uid)
+        params = _build_edit(current, changed.names)
+        return attrs.evolve(params, dns_challenge=changed.dns_challenge, http_challenge=changed.http_challenge)
 
     def build_planned_certificate(self, names: Sequence[str], dns_challenge: str = "") -> Certificate:
         """Return a certificate that is not ordered yet, for checks."""

@@ -11,11 +11,13 @@ from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
 
 
 class ChangedCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate whose names a host wants to change, with its ID and its names before the change."""
+    """A certificate whose names a host wants to change, with its ID, names and challenge before the change."""
 
     uid: str
     key: str
     names: tuple[str, ...]
+    dns_challenge: str
+    http_challenge: str
 
 
 class Removal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -19,7 +19,7 @@ from acme_manager.domain.hosts.migration import (
     HostProposal,
     ProposedCertificate,
 )
-from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
+from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX, SYNC_COMMAND
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.comma_lists import split_comma_list
 
@@ -54,13 +54,16 @@ def normalize_proposal(proposal: HostProposal) -> HostProposal:
 
 def normalize_sync_request(proposal: HostProposal, removed_uids: Sequence[str]) -> tuple[HostProposal, tuple[str, ...]]:
     """Return the proposal of a sync, which may be empty, and the UIDs of its removals. Raises InvalidRequest."""
+    name_lists = [proposed.names for proposed in proposal.certificates]
+    if _is_too_large(proposal, name_lists) or len(removed_uids) > MAX_PROPOSED_CERTIFICATES:
+        raise InvalidRequest(
+            f"a sync covers at most {MAX_PROPOSED_CERTIFICATES} certificates, {MAX_PROPOSED_NAMES} names and "
+            f"{MAX_PROPOSAL_BYTES} bytes: run '{SYNC_COMMAND} SITE...' several times, each with a part of the sites",
+            "proposal",
+        )
     proposal = normalize_proposal(proposal) if proposal.certificates else HostProposal()
     if any(proposed.key.startswith(REMOVAL_KEY_PREFIX) for proposed in proposal.certificates):
         raise InvalidRequest(f"no proposed 'key' may start with '{REMOVAL_KEY_PREFIX}': choose another key", "proposal")
-    if len(removed_uids) > MAX_PROPOSED_CERTIFICATES:
-        raise InvalidRequest(
-            f"a sync removes at most {MAX_PROPOSED_CERTIFICATES} certificates: name some of the sites", "removed_uids"
-        )
     uids = [*removed_uids, *filter(None, (proposed.changed_uid for proposed in proposal.certificates))]
     is_valid = all(0 < len(uid) <= _MAX_UID_CHARACTERS and uid.isprintable() for uid in uids)
     if not is_valid or len(set(uids)) < len(uids):
@@ -85,12 +88,16 @@ def parse_given_names(lines: Sequence[str]) -> tuple[tuple[str, ...], ...]:
     return tuple({frozenset(names): names for names in parsed}.values())
 
 
-def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str) -> None:
-    if (
+def _is_too_large(content: object, name_lists: Sequence[Sequence[str]]) -> bool:
+    return (
         len(name_lists) > MAX_PROPOSED_CERTIFICATES
         or sum(map(len, name_lists)) > MAX_PROPOSED_NAMES
         or len(msgspec.json.encode(content)) > MAX_PROPOSAL_BYTES
-    ):
+    )
+
+
+def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str) -> None:
+    if _is_too_large(content, name_lists):
         raise InvalidRequest(
             f"an install command covers at most {MAX_PROPOSED_CERTIFICATES} certificates, {MAX_PROPOSED_NAMES} names "
             f"and {MAX_PROPOSAL_BYTES} bytes: create several install commands, each with a part of the names",

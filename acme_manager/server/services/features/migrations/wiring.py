@@ -117,6 +117,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         rights=rights,
         orders=orders,
         legacy=LegacyGrants(store=store, rights=rights, tokens=access.tokens),
+        sync_rules=sync_rules,
         removals=removals,
         enrollment=enrollment,
         tokens=access.tokens,

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from acme_manager.admin_cli import lan_names, output
 from acme_manager.admin_cli.commands import host_migration
 from acme_manager.domain.access.invitation_code import InvitationCode
+from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.small_site import Site
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import (
@@ -25,6 +26,7 @@ from tests.unit.server.api.hosts.migrating_host import (
     make_lookup,
     propose,
 )
+from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
@@ -47,6 +49,21 @@ async def add_host(options="", proposal=PROPOSAL):
 
 async def list_selected_names(host):
     return [selected["names"] for selected in (await host.send("status"))["certificates"]]
+
+
+@pytest.mark.exhaustive
+async def test_confirmation_of_a_sync_shows_changed_names_and_takes_another_issuer():
+    with capture_logs():
+        async with open_sync_api(fallback={"second": MemoryCa()}) as api, serving(api.client.app) as server:
+            site = Site(api, server.url)
+            host = await SyncingHost.enroll(api, "web", SHOP, BLOG)
+            change = propose(SHOP, WWW, changed_uid=host.uid(SHOP))
+            sync = await host.submit(change, propose(NEWS), uses_permission=False)
+            printed = await site.run("host confirm web --issuer second --yes --no-wait")
+            assert (f"Adds: {WWW}" in printed, f"Drops: {BLOG}" in printed) == (True, True)
+            assert (await sync.send("status"))["issuer"] == "second"
+            await site.run("host decline web")
+            assert "acme-manager-client sync" in await site.run(f"host confirm {sync.id}", expect=1)
 
 
 @pytest.mark.exhaustive

@@ -90,6 +90,13 @@ class SyncingHost:
         headers = {"Authorization": f"Bearer {self.bearer}"}
         return await read_json(await self.api.client.post(f"/api/v1{path}", json=body, headers=headers), expect)
 
+    async def report(self) -> None:
+        installed = [
+            {"issuer": certificate.issuer, "domain": certificate.domain, "fingerprint": certificate.fingerprint}
+            for certificate in self.certificates.values()
+        ]
+        await self.post("/certificate/report", 204, host=self.name, certificates=installed)
+
     async def verify(self, *names) -> None:
         async def probe(name, _address, _challenge):
             return ReachabilityResult(name in self.answered_names, "answered")

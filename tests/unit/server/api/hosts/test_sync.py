@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.common.errors import DomainValidationFailed
+from acme_manager.common.errors import DomainValidationFailed, OperationInProgress
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.features.migrations import store
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.api.hosts.enrollment import HOST, create_enrollment_code
 from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, list_domains, propose, read_json
-from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
-from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.api.hosts.syncing_host import NEWS, PERMISSION, WWW, SyncingHost, open_sync_api
+from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
+
+pytestmark = pytest.mark.exhaustive
 
 
 def list_keys(api):
@@ -24,6 +29,10 @@ def list_keys(api):
 
 async def list_alerts(api):
     return await read_json(await api.client.get("/api/v1/alerts", headers=ADMIN), 200)
+
+
+async def save_team(api, name, **settings):
+    await read_json(await api.client.put(f"/api/v1/team/{name}", json=settings, headers=ADMIN), 204)
 
 
 def fail_orders(api, monkeypatch):
@@ -92,8 +101,110 @@ async def test_later_sync_collects_the_certificate_of_an_interrupted_sync():
         host.answered_names.add(BLOG)
         await host.verify(BLOG)
         await (await host.submit(propose(BLOG))).order(BLOG)
-        await host.sync(BLOG)
+        sync, _ = await host.sync(BLOG)
         assert (list_domains(api), host.list_names()) == ([BLOG, SHOP], [[BLOG], [SHOP]])
+        await sync.undo(BLOG)
+        assert list_domains(api) == [SHOP]
+
+
+async def test_permission_gives_no_key_that_another_host_has_got_since_the_order():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(BLOG)
+        await host.verify(BLOG)
+        sync = await host.submit(propose(BLOG))
+        await sync.order(BLOG)
+        other = await SyncingHost.enroll(api, "other", BLOG)
+        await sync.send("token")
+        assert host.list_names() == [[SHOP]]
+        await host.sync(BLOG)
+        assert host.uid(BLOG) != other.uid(BLOG)
+
+
+async def test_later_sync_gets_the_approved_names_and_team_limits_apply():
+    async with open_sync_api() as api:
+        await save_team(api, "security", protected_names=[BLOG, WWW])
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names |= {BLOG, WWW, NEWS}
+        assert (await host.examine(propose(BLOG)))["certificates"][BLOG]["refusal"] == ""
+        for expected in ("awaiting_approval", "issued"):
+            _, added = await host.sync(BLOG)
+            _, changed = await host.sync(WWW, changed_uid=host.uid(SHOP))
+            assert (added["order"], changed["order"]) == (expected, expected)
+            for approval in await read_json(await api.client.get("/api/v1/approvals", headers=ADMIN), 200):
+                if approval["status"] == "pending":
+                    await api.client.post(f"/api/v1/approvals/{approval['id']}/approve", json={}, headers=ADMIN)
+        assert list_keys(api) == [f"alice/test/{BLOG}", f"alice/test/{WWW}"]
+
+        await save_team(api, "alice", max_certificates=2)
+        assert "quota" in (await host.examine(propose(NEWS)))["certificates"][NEWS]["refusal"]
+        assert "quota" in (await host.sync(NEWS))[1]["error"]
+        assert (await host.sync(NEWS, changed_uid=host.uid(WWW)))[1]["order"] == "issued"
+        await save_team(api, "alice", names=[BLOG, NEWS])
+        change = propose(NEWS, SHOP, changed_uid=host.uid(NEWS))
+        assert "allowed names" in (await host.examine(change))["certificates"][NEWS]["refusal"]
+        assert (await host.sync(NEWS, SHOP, changed_uid=host.uid(NEWS)))[1]["order"] == "failed"
+
+
+async def test_own_report_does_not_count_as_a_use_but_a_script_does():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, WWW)
+        await host.report()
+        alerts = await list_alerts(api)
+        uid = host.uid(SHOP)
+        assert (await host.sync(WWW, changed_uid=uid))[1]["order"] == "issued"
+        await host.report()
+        assert await list_alerts(api) == alerts
+        removal = await host.submit(removed=[uid])
+        await host.report()
+        assert (list_keys(api), await list_alerts(api)) == ([], alerts)
+
+        assert await removal.undo(f"removed:{uid}") == []
+        await read_json(await api.client.get(f"/api/v1/certificate/test/{WWW}", headers=api.token()), 200)
+        await api.services.activity.fetches.flush()
+        assert "also used by" in (await host.examine(removed=[uid]))["removals"][uid]["keep_reason"]
+
+
+async def test_manual_endpoint_keeps_only_its_own_name():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, WWW)
+        host.answered_names.add(BLOG)
+        endpoint = {"address": f"{WWW}:443", "certificate": f"alice/test/{SHOP}"}
+        await read_json(await api.client.post("/api/v1/endpoints", json=endpoint, headers=api.token()), 201)
+        assert (await host.sync(SHOP, WWW, BLOG, changed_uid=host.uid(SHOP)))[1]["order"] == "issued"
+        assert "the monitored endpoint" in (await host.sync(SHOP, changed_uid=host.uid(SHOP)))[1]["error"]
+
+
+async def test_failed_deletion_is_a_warning_and_ends_the_access(monkeypatch):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        monkeypatch.setattr(DeletionService, "delete", AsyncMock(side_effect=OperationInProgress))
+        (warning,) = (await host.submit(removed=[host.uid(SHOP)])).status["warnings"]
+        assert ("was not deleted" in warning, list_domains(api), host.certificates) == (True, [SHOP], {})
+
+
+async def test_undo_does_not_reverse_the_edit_of_a_person():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, WWW)
+        sync = await host.submit(propose(SHOP, changed_uid=host.uid(SHOP)))
+        await api.harness.certificates.update(ALICE, certificate_params(domain=SHOP))
+        assert (await sync.order(SHOP))[SHOP]["order"] == "issued"
+        await sync.undo(SHOP)
+        assert host.list_names() == [[SHOP]]
+
+
+async def test_chosen_id_does_not_make_a_shared_certificate_the_hosts_own():
+    async with open_sync_api() as api:
+        old_host = await SyncingHost.enroll(api, "old", SHOP)
+        new_host = await SyncingHost.enroll(api, "new", BLOG)
+        uid = old_host.uid(SHOP)
+        labelled_id = old_host.certificates[SHOP].labels.removeprefix("migration=").ljust(32, "0")
+        sync = await new_host.submit(propose(SHOP), uses_permission=False, id=labelled_id)
+        await sync.decide("confirm", keys=[SHOP])
+        await sync.order(SHOP)
+        await sync.send("token")
+        await old_host.submit(removed=[uid])
+        assert "not ordered for" in (await new_host.examine(removed=[uid]))["removals"][uid]["keep_reason"]
 
 
 async def test_change_keeps_the_uid_and_renames_after_a_dropped_primary_name():
@@ -115,7 +226,7 @@ async def test_change_keeps_the_uid_and_renames_after_a_dropped_primary_name():
         assert (host.list_names(), host.uid(SHOP), list_keys(api)) == ([[SHOP, WWW]], uid, [f"alice/test/{SHOP}"])
         for _ in range(2):
             assert await addition.undo(WWW) == []
-        assert (host.list_names(), host.uid(SHOP)) == ([[SHOP]], uid)
+        assert (host.list_names(), host.uid(SHOP), host.certificates[SHOP].http_challenge) == ([[SHOP]], uid, "")
         assert (await addition.order(WWW))[WWW]["order"] == "failed"
 
 
@@ -220,7 +331,7 @@ async def test_site_moves_with_its_existing_certificate_after_a_confirmation():
 
         examination = await old_host.examine(propose(SHOP, changed_uid=uid))
         examined = examination["certificates"][SHOP]
-        assert (examined["other_holders"], "can't be dropped" in examined["refusal"]) == (["new"], True)
+        assert examined["other_holders"] == ["new"]
         await old_host.submit(propose(SHOP, changed_uid=uid), uses_permission=False, expect=409)
         assert (await old_host.examine(removed=[uid]))["removals"][uid]["keep_reason"].endswith("also used by new")
         await old_host.submit(removed=[uid])
@@ -278,6 +389,7 @@ async def test_id_of_a_sync_belongs_to_one_request():
         await other.submit(propose(BLOG), id=sync.id, expect=409)
         await host.submit(propose(BLOG), id="../1", expect=400)
         await host.submit(expect=400)
+        await host.submit(removed=[str(number) for number in range(101)], expect=400)
         await host.submit(propose(SHOP, changed_uid=host.uid(SHOP)), removed=[host.uid(SHOP)], expect=400)
         sync.bearer = other.bearer
         await sync.send("token", 409)
@@ -297,6 +409,19 @@ async def test_number_of_syncs_is_limited(monkeypatch):
         await host.submit(propose(BLOG))
         await oldest.send("status", 404)
         await second.send("status")
+
+
+async def test_host_from_an_install_command_for_one_certificate_can_add_but_not_change():
+    async with open_sync_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params(domain=SHOP))
+        body = {"code": await create_enrollment_code(api, SHOP), "host": "web"}
+        bearer = (await (await api.client.post(HOST, json=body)).get_json())["token"]
+        host = SyncingHost(api, "web", bearer, {SHOP, WWW, BLOG})
+        await host.change_token(sync_permission=PERMISSION)
+        await host.sync(BLOG)
+        assert "not ordered for this host" in (await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP)))[1]["error"]
+        await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP), is_confirmed=True)
+        assert host.list_names() == [[BLOG], [SHOP, WWW]]
 
 
 async def test_only_the_enrolled_host_can_sync():

@@ -7,8 +7,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from tests.fakes.ca import MemoryCa
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
+from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
 from tests.unit.server.web.browser import administrator
 
 NEW_SITE = "new.example.com"
@@ -43,6 +46,27 @@ async def test_table_has_a_row_for_each_certificate_and_shared_facts_once():
         await admin.submit(page.form("host-migration"), drop_names=DEAD)
         selected = (await host.send("status"))["certificates"]
         assert [certificate["names"] for certificate in selected] == [[SHOP], [BLOG], [NEW_SITE]]
+
+
+@pytest.mark.exhaustive
+async def test_sync_shows_changed_names_and_offers_another_issuer():
+    async with open_sync_api(fallback={"second": MemoryCa()}) as api:
+        await SyncingHost.enroll(api, "other", NEWS)
+        host = await SyncingHost.enroll(api, "web", SHOP, BLOG)
+        sync = await host.submit(propose(SHOP, WWW, changed_uid=host.uid(SHOP)), propose(NEWS), uses_permission=False)
+        admin = await administrator(api)
+        assert sync.id in (await admin.get("install-commands")).body
+        page = await admin.get(f"host-migration?id={sync.id}")
+        for text in (f"Adds: {WWW}", f"Drops: {BLOG}", f"Receives the existing key: test/{NEWS}"):
+            assert text in page.text
+        await admin.submit(page.form("host-migration"), issuer="second")
+        await sync.order(SHOP, NEWS)
+        await sync.send("token")
+        assert {name: certificate.issuer for name, certificate in host.certificates.items()} == {
+            SHOP: "test",
+            NEWS: "second",
+        }
+        assert SYNC_COMMAND in (await admin.get(f"host-migration?id={sync.id}")).text
 
 
 async def test_name_that_has_moved_can_be_dropped():
