@@ -29,7 +29,6 @@ from acme_manager.admin_cli.output import (
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
 from acme_manager.admin_cli.waiting import poll
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
 _WAIT_TIMEOUT_SECONDS = 3600
 _MIGRATION_ID = re.compile(r"[0-9a-f]{32}")
@@ -176,8 +175,9 @@ def _find_migration(client: ApiClient, reference: str) -> JsonObject:
 
 def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choices, *, yes: bool, wait: bool) -> None:
     client = session.admin_client
-    is_sync = migration.get("is_sync", False)  # a server of 0.5.0 sends no such field
-    restart_advice = f"run '{SYNC_COMMAND}' on the host" if is_sync else "run 'acme-manager host add'"
+    # A server of 0.5.0 sends neither field.
+    retry_command = migration.get("retry_command", "sudo acme-manager-client setup --retry")
+    restart_advice = f"run '{retry_command}' on the host" if migration.get("is_sync") else "run 'acme-manager host add'"
     migration = _wait_while(client, migration, "waiting_for_host", "the host's proposal")
     if migration["state"] == "proposed":
         body = _ask_for_decision(session, migration, choices, yes=yes)
@@ -198,7 +198,6 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
     offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
     outcomes = {certificate["outcome"] for certificate in migration["certificates"] if certificate["selected"]}
     if wait and outcomes != {"migrated"}:
-        retry_command = SYNC_COMMAND if is_sync else "sudo acme-manager-client setup --retry"
         print_note(f"Fix the causes, and then run on the host: {retry_command}")
         raise click.exceptions.Exit(ExitCode.FAILED)
 

@@ -15,10 +15,12 @@ from acme_manager.domain.hosts.migration import (
     ProposedCertificate,
     SwitchOutcome,
 )
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.server.actions.hosts.migration_defaults import explain_unselected, predict_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration
 
+_RETRY_COMMAND = "sudo acme-manager-client setup --retry"
 _STATUS_LABELS = {
     OrderState.NOT_ORDERED: "Waiting for the host",
     OrderState.ORDERING: "Ordering",
@@ -77,6 +79,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `notes`: other changes that the host will make.
     - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
     - `allow_sync`: true if the host also gets the permission to get certificates for the names that it answers for.
+    - `retry_command`: the command with which the host continues after an interruption, a fix or an approval.
     - `end_reason`: why the state is `ended`.
     - `stop_command`: the command for the host, if the migration has left a migrated certificate's old client running.
     """
@@ -100,6 +103,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
     stop_command: str
     is_sync: bool
+    retry_command: str
 
 
 def describe_migration(migration: Migration) -> MigrationResponse:
@@ -143,6 +147,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         warnings=warnings,
         stop_command=STOP_OLD_CLIENT_COMMAND if any(map(_keeps_old_client, certificates)) else "",
         is_sync=migration.sync is not None,
+        retry_command=SYNC_COMMAND if migration.sync else _RETRY_COMMAND,
     )
 
 

@@ -10,7 +10,6 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
 from acme_manager.domain.hosts.migration import MigrationState
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
 from acme_manager.server.actions.hosts.migration_view import MigrationResponse, describe_migration
@@ -127,7 +126,6 @@ async def _render_migration(
         selected_keys=_list_selected_keys(described, form, is_submitted=error is not None),
         lan_certificates=await list_unconfirmed_certificates(viewer, issued_keys),
         standard_ports=STANDARD_PORTS,
-        sync_command=SYNC_COMMAND,
         form=form,
         command=command,
         unattended_command=make_command_unattended(command),
