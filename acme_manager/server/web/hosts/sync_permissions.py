@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.sync_permissions import (
     HostSyncPermission,
@@ -26,6 +27,7 @@ class SyncPermissionCard(msgspec.Struct, frozen=True, kw_only=True):
     current: HostSyncPermission | None
     issuer_options: list[tuple[str, str]] = []
     default_issuer: str = ""
+    command: str = SYNC_COMMAND
 
 
 async def build_sync_permission_card(viewer: Viewer, owner: str, host: str) -> SyncPermissionCard:

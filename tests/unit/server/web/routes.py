@@ -260,6 +260,9 @@ POSTS: Mapping[str, Post] = {
     ),
     "ui_migrations.submit_confirm_migration": Post(who=Role.ADMIN, fields={"id": MIGRATION_ID, "keys": "{name}"}),
     "ui_migrations.submit_decline_migration": Post(who=Role.ADMIN, fields={"id": "0" * 32}),
+    "ui_sync_permissions.submit_sync_permission": Post(
+        who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}", "allow_sync": "on", "issuer": "test"}
+    ),
     "ui_hosts.submit_remove_host": Post(who=Role.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
     "ui_emergencies.submit_lock_out_host": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.submit_replace_key": Post(who=Role.SCOPED, fields=_PLAIN | {"reason": "keyCompromise"}),
