@@ -31,7 +31,7 @@ class Scenario:
         return self.generator.sample(candidates, self.generator.randint(1, 2))
 
     def choose_uid(self, host):
-        own_uids = [certificate.ref.uid for certificate in host.certificates.values()]
+        own_uids = [certificate.ref.uid for certificate in list_readable(host)]
         return self.generator.choice(self.generator.choice([self.uids, own_uids or self.uids]))
 
     async def add(self, host):
@@ -40,7 +40,7 @@ class Scenario:
     async def change(self, host):
         uid = self.choose_uid(host)
         names = self.choose_names(host)
-        if any(certificate.ref.uid == uid for certificate in host.certificates.values()):
+        if any(certificate.ref.uid == uid for certificate in list_readable(host)):
             await self._order(host, names, uid)
         else:
             await host.submit(propose(*names, changed_uid=uid), expect=409)
