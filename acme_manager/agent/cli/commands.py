@@ -96,6 +96,18 @@ AGENT = CliCommand(
     flags_class="acme_manager.agent.flags:AgentFlags",
     manual_page="deployment/agent.md",
     commands=(
+        CliCommand(
+            name="sync",
+            summary="Make the certificates follow the sites of nginx, Apache or HAProxy.",
+            details="Run the command as root after you have added or removed a site or a name. The command shows a "
+            "plan, and asks once. SITE is any name of a site, and limits the plan. The exit code is 3 if a part has "
+            "failed, or waits for a person.",
+            arguments="[SITE…]",
+            max_arguments=None,
+            examples=("", "--dry-run", "shop.example.com --yes"),
+            flags_class="acme_manager.agent.cli.sync_flags:SyncFlags",
+            manual_page="getting-started/manage-sites.md",
+        ),
         _define_agent_command(
             "status",
             "[NAME…]",

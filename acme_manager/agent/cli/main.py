@@ -23,7 +23,7 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run import daemon
 from acme_manager.agent.run.runner import INVALID, OK, UNREACHABLE, AgentRunner, is_server_outage
 from acme_manager.common.build import version_block
-from acme_manager.common.cli.commands import parse_command_line
+from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.common.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
 from acme_manager.common.cli.goflags import (
     exit_with_usage_error,
@@ -38,26 +38,15 @@ from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.util.concurrency import flatten_exception_group
 
 PROGRAM = AGENT.name
+_COMMANDS_WITH_OWN_FLAGS = frozenset({"setup", "service", "sync", "relay"})
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the agent or a command, and return its exit code. Raises SystemExit for wrong flags and after the help."""
     invocation = parse_command_line(AGENT, sys.argv[1:] if arguments is None else arguments)
     command = invocation.command
-    if command == "setup":
-        from acme_manager.agent.cli import setup_host  # imported lazily: needed once per host
-
-        return setup_host.main(invocation.words)
-    if command == "service":
-        from acme_manager.agent.cli import service_main  # imported lazily, like setup
-
-        return service_main.main(invocation)
-    if command == "relay":
-        from acme_manager.agent.relay import main as relay_main  # the agent's own process never relays
-
-        if invocation.words:
-            exit_with_usage_error(f"{PROGRAM} relay: the command takes no flags, because it uses the agent's settings")
-        return relay_main.main()
+    if command in _COMMANDS_WITH_OWN_FLAGS:
+        return _run_command_with_own_flags(invocation)
     names, words = split_arguments_and_flags(AgentFlags, invocation.words)
     flags = parse_flags_or_exit(AgentFlags, PROGRAM, words)
     if flags.version or command == "version":
@@ -91,6 +80,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
         exit_code = report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
         return UNREACHABLE if is_server_outage(flatten_exception_group(error)) else exit_code
+
+
+def _run_command_with_own_flags(invocation: ParsedCommandLine) -> int:
+    """Import and run a command that the agent's service never needs."""
+    if invocation.command == "setup":
+        from acme_manager.agent.cli import setup_host
+
+        return setup_host.main(invocation.words)
+    if invocation.command == "service":
+        from acme_manager.agent.cli import service_main
+
+        return service_main.main(invocation)
+    if invocation.command == "sync":
+        from acme_manager.agent.cli import sync
+
+        return sync.main(invocation)
+    from acme_manager.agent.relay import main as relay_main
+
+    if invocation.words:
+        exit_with_usage_error(f"{PROGRAM} relay: the command takes no flags, because it uses the agent's settings")
+    return relay_main.main()
 
 
 def _reject_ignored_input(flags: AgentFlags, command: str, names: Sequence[str], words: Sequence[str]) -> None:

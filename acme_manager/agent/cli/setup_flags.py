@@ -65,7 +65,7 @@ class SetupFlags:
         False,
         "With --undo: go back even to a certificate that clients reject, or while a service reads the files.",
     )
-    undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration or service command.")
+    undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration, sync or service command.")
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
     stop_old_client: bool = flag(
         STOP_OLD_CLIENT_FLAG,

@@ -34,9 +34,10 @@ from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
-_CONTINUE_ADVICE = f"To continue the migration, run `{RETRY_COMMAND}`."
-_UNDO_ADVICE = "To undo the migration, run `sudo acme-manager-client setup --undo`."
+_CONTINUE_ADVICE = f"To continue, run `{RETRY_COMMAND}`."
+_UNDO_ADVICE = "To undo these changes, run `sudo acme-manager-client setup --undo`."
 _HEARTBEAT_ADVICE = (
     "Renewals now depend on the server, and a stopped server can't notify anybody. To have an external monitor alert "
     "you, add a notification receiver, and run `sudo acme-manager-server init --heartbeat` on each server node."
@@ -132,7 +133,8 @@ def _migrate(session: MigrationSession, status: MigrationStatus) -> Sequence[Cer
     # A manual step has its own, exact instructions.
     if all(outcome.result.outcome != SwitchOutcome.MANUAL_STEP for outcome in outcomes):
         print_agent_problems(result.agent_problems)
-    print(f"\nMigrated certificates: {sum(outcome.is_migrated for outcome in outcomes)} of {len(outcomes)}")
+    heading = "Migrated" if any(outcome.candidate.file for outcome in outcomes) else "Installed"
+    print(f"\n{heading} certificates: {sum(outcome.is_migrated for outcome in outcomes)} of {len(outcomes)}")
     print_lines(map(_describe_outcome, outcomes))
     report_outcomes(session, outcomes)
     return outcomes
@@ -148,12 +150,13 @@ def _print_next_steps(
         if not session.host.places.has_systemd_service:
             print(NO_SERVICE_NOTICE)
         elif renewable:
-            print(f"The {'' if renewable == migrated else 'other '}migrated certificates renew automatically.")
+            print(f"The {'' if renewable == migrated else 'other '}certificates renew automatically.")
         if status.lacks_heartbeat:
             print(_HEARTBEAT_ADVICE)
+        print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
         print_lines(advise_stopping(renewal for outcome in renewable for renewal in outcome.candidate.renewals))
     if not session.request.is_finished:
-        print(f"Follow the advice above. Then finish the migration with `{RETRY_COMMAND}`.")
+        print(f"Follow the advice above. Then finish with `{RETRY_COMMAND}`.")
     print(_UNDO_ADVICE)
 
 
@@ -173,11 +176,12 @@ def _test_renewals(host: HostEnroller, outcomes: Sequence[CertificateOutcome]) -
 
 def _describe_outcome(outcome: CertificateOutcome) -> str:
     renewals = outcome.candidate.renewals
+    verb = "migrated" if outcome.candidate.file else "installed"
     if outcome.is_migrated:
-        result = "migrated"
+        result = verb
     elif outcome.result.outcome == SwitchOutcome.MANUAL_STEP:
         result = "installed, but needs a manual step"
     else:
-        result = f"not migrated, and stays with {renewals[0].client}" if renewals else "not migrated"
+        result = f"not migrated, and stays with {renewals[0].client}" if renewals else f"not {verb}"
     detail = "\n".join(filter(None, [outcome.detail, *outcome.describe_lost_settings()]))
     return f"  {outcome.name}: {result}\n{indent(detail, '    ')}".rstrip()

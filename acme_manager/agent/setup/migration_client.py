@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from http import HTTPStatus
 
@@ -28,8 +28,10 @@ from acme_manager.domain.hosts.migration import (
     MigrationStatusParams,
     OrderState,
     ProposalParams,
+    SwitchOutcome,
     SwitchResult,
 )
+from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
 
 DECISION_TIMEOUT_SECONDS = 3600.0
 ORDER_TIMEOUT_SECONDS = 1200.0
@@ -47,6 +49,8 @@ class MigrationClient:
     @classmethod
     def create(cls, places: AgentInstallation, migration: MigrationRequest) -> MigrationClient:
         """Return the client for a migration's server."""
+        if migration.is_sync and places.config.exists():  # the agent may have further TLS settings
+            return cls(HostEnroller.for_enrolled_host(places), migration)
         tls = AgentFlags(
             tls_pinned_key=migration.pinned_key,
             client_cert_file=migration.client_cert_file,
@@ -92,6 +96,16 @@ class MigrationClient:
     def order(self, keys: Collection[str]) -> MigrationStatus:
         """Order certificates. Return the status once all orders have ended, or after ORDER_TIMEOUT_SECONDS."""
         return trio.run(self._order, tuple(keys))
+
+    def wait_for_orders(self) -> MigrationStatus:
+        """Return the status once no order is running, or after ORDER_TIMEOUT_SECONDS."""
+        return trio.run(self._poll, lambda status: not _list_keys(status, OrderState.ORDERING), ORDER_TIMEOUT_SECONDS)
+
+    def restore_removed(self, uids: Iterable[str]) -> Sequence[str]:
+        """Have the server give back the certificates that a sync has removed. Return the server's warnings."""
+        results = tuple(SwitchResult(key=REMOVAL_KEY_PREFIX + uid, outcome=SwitchOutcome.UNDONE) for uid in uids)
+        params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)
+        return trio.run(self._send, "/results", params).warnings
 
     def fetch_token(self) -> str:
         """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""

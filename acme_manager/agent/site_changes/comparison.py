@@ -48,7 +48,9 @@ def compare_sites(
         if change:
             changes.append(change)
             sites.update((site.key, site) for site in change.sites)
-    return SiteComparison(sites=list(sites.values()), changes=changes, read_errors=host.read_errors)
+    return SiteComparison(
+        sites=list(sites.values()), changes=changes, certificates=certificates, read_errors=host.read_errors
+    )
 
 
 def _list_new_certificates(all_needs: Sequence[SiteNeeds]) -> Iterator[CertificateChange]:

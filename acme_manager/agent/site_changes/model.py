@@ -137,4 +137,5 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
 
     sites: Sequence[ComparedSite]
     changes: Sequence[CertificateChange]
+    certificates: Sequence[ManagedCertificate] = ()
     read_errors: Collection[str] = ()

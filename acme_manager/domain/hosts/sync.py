@@ -99,10 +99,14 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExaminedRemoval(msgspec.Struct, frozen=True, kw_only=True):
-    """The ID of a certificate that the host would stop installing, and why the server would keep it, if so."""
+    """The ID of a certificate that the host would stop installing, and why the server would keep it, if so.
+
+    `is_abandoned` is true if the server would keep the certificate although nothing else uses it.
+    """
 
     certificate_key: str
     keep_reason: str = ""
+    is_abandoned: bool = False
 
 
 class SyncExamination(msgspec.Struct, frozen=True, kw_only=True):

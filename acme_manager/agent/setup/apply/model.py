@@ -34,6 +34,10 @@ class ServerSession:
         """Get access to the certificates. Return the bindings with what the host has learned."""
         return bindings
 
+    def release(self) -> Sequence[str]:
+        """Tell the server of the entries that are removed, before the host's access ends. Return lines to print."""
+        return []
+
     def save_service_key(self, key: str) -> None:
         """Remember the service that the command has saved, so that a retry changes that service."""
 

@@ -27,6 +27,7 @@ from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
 
 @contextmanager
@@ -81,7 +82,7 @@ def add_missing_routes(places: AgentInstallation, routes: RoutesPlan, interrupti
     except (AcmeManagerError, OSError) as error:
         return [
             f"\nWarning: the challenge route could not be restored, so renewals may fail: {error}\n"
-            "Fix the cause, and run a new install command for one of the certificates."
+            f"Fix the cause, and run `{SYNC_COMMAND}`."
         ]
     return []
 

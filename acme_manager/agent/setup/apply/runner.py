@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.setup.apply.agent_files import AccessRelease, write_agent_files
 from acme_manager.agent.setup.apply.deployment import Deployment
-from acme_manager.agent.setup.apply.migration_undo import undo_migrations
+from acme_manager.agent.setup.apply.migration_undo import restore_removed_certificates, undo_migrations
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
 from acme_manager.agent.setup.apply.routes import add_missing_routes, remove_routes
 from acme_manager.agent.setup.apply.services import verify_restored_services
@@ -34,6 +34,8 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.description import summarize_routes
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
+from acme_manager.agent.setup.sync.left_out import list_left_out_names
+from acme_manager.agent.setup.sync.observation import record_site_history
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError, Conflict
 
@@ -81,15 +83,19 @@ class _PlanRunner:
         with self._recorder.recording() if self._recorder else nullcontext():
             self._deploy()
             with defer_interruption() as interruption:
+                self._output(restore_removed_certificates(self._facts, self._plan))
                 self._output(restore_sites(self._facts, self._plan, self._recorder, interruption))
                 self._change_renewals(self._plan.renewals)
                 access = AccessRelease.prepare(self._facts, self._plan.retirement)  # before the token is deleted
                 self._output(write_agent_files(self._facts, self._plan))
                 remaining = self._apply_consequences(interruption).retirement.remaining
                 self._output(undo_migrations(self._facts, self._desired.undone))
+                self._output(self._session.release() if self._session else ())
                 # Last, because the server finds a migration's certificates by their grants.
                 self._output(access.release(remaining or ()))
                 self._journal.delete_changes(self._desired.undone)
+        facts = HostFacts(self._places)
+        record_site_history(facts, list_left_out_names(facts))
         self._verify()
         return self._result
 
@@ -124,7 +130,12 @@ class _PlanRunner:
         """Observe the host again, make the changes that follow from what is in use now, and return their plan."""
         facts = HostFacts(self._places, self._session.host.tls if self._session else None)
         replaced = [*self._plan.renewals.reclaimed, *self._list_migrated_renewals()]
-        plan = plan_host(facts, DesiredState(undone=self._desired.undone, renewals_to_stop_for_port_80=replaced))
+        desired = DesiredState(
+            undone=self._desired.undone,
+            renewals_to_stop_for_port_80=replaced,
+            keeps_site_files=self._desired.keeps_site_files,
+        )
+        plan = plan_host(facts, desired)
         self._output(plan.routes.warnings)
         self._result.port_80_competitors = plan.routes.port_80_competitors
         self._output(plan.renewals.stops.describe())
@@ -149,8 +160,9 @@ class _PlanRunner:
         self._output([stop.apply() for stop in stops])
 
     def _verify(self) -> None:
-        """Verify the services whose change was undone, or else have the agent report a change that had no session."""
-        if self._session or not self._places.config.exists():
+        """Verify the services whose change was undone, or else have the agent report what no deployment has."""
+        has_deployed = self._session is not None and not self._plan.retirement.removed
+        if has_deployed or not self._places.config.exists():
             return
         if not self._desired.undone:
             self._result.agent_problems = HostEnroller.for_enrolled_host(self._places).run_agent_once().problems

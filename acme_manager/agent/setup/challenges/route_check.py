@@ -49,6 +49,11 @@ def find_unrouted_names(
     return trio.run(_RouteCheck(change.outcomes if change else ()).wait_for_routes, names, timeout_seconds)
 
 
+def probe_routes_once(names: Collection[str], change: WebServerConfigChange | None) -> Collection[str]:
+    """Return the names whose challenges don't reach the server now. Only the addresses in `change` are used."""
+    return trio.run(_RouteCheck(change.outcomes if change else ()).list_failing_names, names)
+
+
 class _RouteCheck:
     """Requests the probe token at this host's own addresses, also after a redirect."""
 
@@ -76,6 +81,17 @@ class _RouteCheck:
                 await map_concurrently(check, list(failures), max_concurrency=_MAX_CONCURRENT_REQUESTS)
                 await trio.sleep(_POLL_INTERVAL_SECONDS)  # also after a success: old workers accept for a moment
         return failures
+
+    async def list_failing_names(self, names: Collection[str]) -> Collection[str]:
+        failing = set(names)
+
+        async def check(name: str) -> None:
+            if not await self._explain_failure(name):
+                failing.remove(name)
+
+        with trio.move_on_after(RELOAD_TIMEOUT_SECONDS):
+            await map_concurrently(check, names, max_concurrency=_MAX_CONCURRENT_REQUESTS)
+        return failing
 
     async def _explain_failure(self, name: str) -> str:
         url = f"http://{name}{_PROBE_PATH}"

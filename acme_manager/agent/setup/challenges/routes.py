@@ -14,7 +14,13 @@ from msgspec.structs import replace
 
 from acme_manager.agent.setup.challenges import apache, haproxy, nginx
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
-from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM, RoutePlacement, RouteRequest, count_routes
+from acme_manager.agent.setup.challenges.model import (
+    RELAY_UPSTREAM,
+    ROUTE_FILE_NAME,
+    RoutePlacement,
+    RouteRequest,
+    count_routes,
+)
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     WebServerConfigChange,
@@ -96,6 +102,11 @@ def plan_routes(
             raise
         return WebServerConfigChange(edits=(), left_out=dict.fromkeys(add, str(error)))
     return replace(change, outcomes=outcomes)
+
+
+def edits_site_files(change: WebServerConfigChange) -> bool:
+    """Return True if a result of `plan_routes` changes any file other than the route's own file."""
+    return any(edit.path.name != ROUTE_FILE_NAME for edit in change.edits)
 
 
 def restore_routes(server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:

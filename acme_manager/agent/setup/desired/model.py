@@ -17,7 +17,7 @@ from acme_manager.domain.hosts.migration import SelectedCertificate
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CertificateOrder:
-    """The order of a certificate that a person has selected in a migration, to replace the `candidate`."""
+    """The order of a certificate that a migration or `sync` has selected, to replace the `candidate`."""
 
     selection: SelectedCertificate
     candidate: Candidate
@@ -40,6 +40,7 @@ class Binding:
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # only in the sites that get TLS with this change
     order: CertificateOrder | None = None
+    keeps_site_files: bool = False  # templates own the sites, so the web servers only get their reloads
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -60,4 +61,5 @@ class DesiredState:
     undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first
     renewals_to_stop: Sequence[ClientCertificate] = ()
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
+    keeps_site_files: bool = False  # a lost route comes back only to sites that have its include line
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored

@@ -59,7 +59,7 @@ class Undo:
 
     def describe(self, record: ChangeRecord) -> str:
         """Return a phrase for the command that has made a change."""
-        if record.metadata.migration:
+        if record.metadata.migration and not record.metadata.description:
             return _describe_migration(self._facts.migrations, record)
         return record.metadata.description or f"the setup for {record.metadata.name}"
 
@@ -136,8 +136,12 @@ def _describe_migration_undo(
         for key in migration.selections
         if not migration.is_abandoned(key)
     ]
-    if candidates:
-        yield "The server deletes the certificates that the migration has ordered, unless they are edited or in use."
+    if any(not candidate.installed_uid for candidate in candidates):
+        yield "The server deletes the certificates that the command has ordered, unless they are edited or in use."
+    if any(candidate.installed_uid for candidate in candidates):
+        yield "The server gives the changed certificates that stay installed their previous names."
+    if any(migration.removed_uids for migration in select_migrations(migrations, undone)):
+        yield "The server restores the removed certificates whose entries come back."
     for candidate in candidates:
         for user in candidate.users:
             if user.target:

@@ -100,6 +100,13 @@ class HostEnroller:
 
         return trio.run(send_request)
 
+    def send_sync_request(self, path: str, params: object, response_type: type[_Response]) -> _Response:
+        """Send one of the messages of `sync` with the host's API token. Raises AcmeManagerError."""
+        return self.send(
+            lambda server_client: server_client.send_sync_request(path, params, response_type),
+            self.places.read_existing_api_token(),
+        )
+
     async def fetch_installed_enrollments(self) -> Mapping[str, HostEnrollment]:
         """Return, by identity, what an install command would grant for each of this host's certificates.
 
@@ -117,7 +124,7 @@ class HostEnroller:
                 entry={"issuer": certificate.issuer, "domain": certificate.domain, "name": certificate.name},
                 token="",
                 key_type=encryption_to_key_type(certificate.encryption),
-                uid=certificate.uid,
+                uid=certificate.ref.uid,
                 readable_certificates=readable,
             )
             for identity, certificate in match_server_certificates(config, record, readable).items()

@@ -73,6 +73,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     renewals: Sequence[ClientCertificate] = ()  # several, if sites use duplicates such as NAME and NAME-0001
     reason: SkipReason | None = None
     ca: CurrentCa | None = None
+    installed_uid: str = ""  # of the managed certificate that `sync` gives these names
 
     @property
     def reuses_key(self) -> bool:

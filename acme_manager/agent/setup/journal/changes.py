@@ -54,6 +54,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
     changed_service: str = ""  # the key that a local service had before `service change`
     migration: str = ""  # the ID of a host migration, whose consecutive commands are undone together
+    group: str = ""  # shared by the steps of one `sync`, which are undone together
     bindings: Sequence[RecordedBinding] = ()
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
     stopped_renewal_files: Sequence[str] = ()  # those of `renewal_files` whose renewal the command has stopped
@@ -78,7 +79,8 @@ class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def undo_group(self) -> str:
         """What the consecutive records that one undo reverts have in common."""
-        return self.metadata.migration or self.metadata.command or self.folder.name
+        metadata = self.metadata
+        return metadata.group or metadata.migration or metadata.command or self.folder.name
 
     @property
     def is_complete(self) -> bool:

@@ -45,6 +45,10 @@ class MigrationRequest(msgspec.Struct, kw_only=True):
     candidates: dict[str, Candidate] = {}
     selections: dict[str, SelectedCertificate] = {}  # also for an undo that can't reach the server
     results: dict[str, SwitchResult] = {}
+    is_sync: bool = False  # `sync` has made the request, and only `sync` continues it
+    needs_confirmation: bool = False  # of a sync that the host's permission does not cover
+    is_declined: bool = False
+    removed_uids: dict[str, str] = {}  # of the entries that a sync has removed, by identity
 
     def __repr__(self) -> str:
         return f"MigrationRequest({self.id})"  # without the secret

@@ -110,9 +110,11 @@ class Journal:
             shutil.rmtree(record.folder)
 
     def find_open_request(self) -> Request | None:
-        """Return the most recent request that is unfinished."""
-        requests = self._list_requests()
-        return next((item for item in requests if isinstance(item, InstallRequest) or not item.is_finished), None)
+        """Return the most recent install command or migration that is unfinished."""
+        for request in self._list_requests():
+            if isinstance(request, InstallRequest) or not (request.is_finished or request.is_sync):
+                return request
+        return None
 
     def find_install_request(self) -> InstallRequest | None:
         """Return the most recent install command, if that command is unfinished."""

@@ -96,24 +96,27 @@ def build_proposal(
             f"Only {MAX_PROPOSED_CERTIFICATES} of {len(inventory.candidates)} certificates fit into one proposal. "
             "Migrate the others with a second install command."
         )
-    certificates = tuple(
-        ProposedCertificate(
-            key=key,
-            names=tuple(candidate.names),
-            key_type=candidate.key_type,
-            used_by=tuple(map(str, candidate.users)),
-            old_client=", ".join(sorted({renewal.client for renewal in candidate.renewals})),
-            replaces_trusted=candidate.is_trusted,
-            unselected_reason=_explain_skip_reason(candidate),
-            reuse_key=candidate.reuses_key,
-            profile=candidate.profile,
-            requires_profile=any(renewal.requires_profile for renewal in candidate.renewals),
-            current_ca=candidate.ca,
-            stops=tuple(line.strip() for renewal in candidate.renewals for line in describe_stopping_renewal(renewal)),
-        )
-        for key, candidate in candidates.items()
-    )
+    certificates = tuple(build_proposed_certificate(key, candidate) for key, candidate in candidates.items())
     return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))
+
+
+def build_proposed_certificate(key: str, candidate: Candidate) -> ProposedCertificate:
+    """Return what the server learns about a candidate."""
+    return ProposedCertificate(
+        key=key,
+        names=tuple(candidate.names),
+        key_type=candidate.key_type,
+        used_by=tuple(map(str, candidate.users)),
+        old_client=", ".join(sorted({renewal.client for renewal in candidate.renewals})),
+        replaces_trusted=candidate.is_trusted,
+        unselected_reason=_explain_skip_reason(candidate),
+        reuse_key=candidate.reuses_key,
+        profile=candidate.profile,
+        requires_profile=any(renewal.requires_profile for renewal in candidate.renewals),
+        current_ca=candidate.ca,
+        stops=tuple(line.strip() for renewal in candidate.renewals for line in describe_stopping_renewal(renewal)),
+        changed_uid=candidate.installed_uid,
+    )
 
 
 def _explain_skip_reason(candidate: Candidate) -> str:

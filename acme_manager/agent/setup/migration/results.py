@@ -78,7 +78,7 @@ def list_outcomes(
     results = dict(request.results)
     for item in run.bindings:
         bindings.setdefault(item.record.migration_key, item.record)
-        results[item.record.migration_key] = _build_result(places, request, item, run.port_80_competitors)
+        results[item.record.migration_key] = build_switch_result(places, request, item, run.port_80_competitors)
     old_file_lines = OldFileLines(places)
     outcomes = []
     for key, selection in request.selections.items():
@@ -114,9 +114,10 @@ def describe_port_80_conflict(competitors: Sequence[ClientCertificate]) -> str:
     )
 
 
-def _build_result(
+def build_switch_result(
     places: AgentInstallation, request: MigrationRequest, item: BindingResult, competitors: Sequence[ClientCertificate]
 ) -> SwitchResult:
+    """Return what has become of one binding. The relay has left port 80 to the `competitors`."""
     key = item.record.migration_key
     if item.failure:
         outcome = SwitchOutcome.MANUAL_STEP if item.is_in_use else SwitchOutcome.NOT_MIGRATED
@@ -128,21 +129,22 @@ def _build_result(
         competitors = [competitor for competitor in competitors if competitor.file not in replaced_files]
     lines = [
         describe_port_80_conflict(competitors),
-        *_describe_sites(places, item, request.candidates[key]),
+        *_describe_sites(places, item),
         *(item.services.lines if item.services else ()),
     ]
     outcome = SwitchOutcome.MIGRATED if item.is_complete and not competitors else SwitchOutcome.MANUAL_STEP
     return SwitchResult(key=key, outcome=outcome, detail="\n".join(filter(None, lines)))
 
 
-def _describe_sites(places: AgentInstallation, item: BindingResult, candidate: Candidate) -> Iterator[str]:
-    if item.confirmed is None:
+def _describe_sites(places: AgentInstallation, item: BindingResult) -> Iterator[str]:
+    order = item.binding.order
+    if item.confirmed is None or order is None or item.binding.keeps_site_files:
         return
     for switch in item.plan.switches:
         yield from (str(result).strip() for result in list_name_results(switch, item.confirmed) if not result.reason)
         yield from switch.change.warnings
         for file in switch.displaced_files:
             yield describe_displaced_file(file, get_web_server_name(switch.server), places.load_config(pull_only=True))
-    for name in candidate.names:
+    for name in order.candidate.names:
         if name not in item.binding.enrollment.names:
             yield f"{name}: dropped from the certificate. You can remove the name from its site."

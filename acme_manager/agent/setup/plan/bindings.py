@@ -74,12 +74,13 @@ def _plan_binding(facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwit
         replaces_other_key_type=binding.replaces_other_key_type,
         redirects_to_https=binding.redirects_to_https,
         dropped_names=order.dropped_names if order else (),
+        keeps_site_files=binding.keeps_site_files,
     )
     switches = list[SiteSwitch]()
     for server in binding.web_servers:
         switch = facts.web_servers.predict_switch(server, binding.enrollment, entry, options, [*earlier, *switches])
-        if order:
-            _require_all_sites(switch, is_replacement=bool(order.candidate.file))
+        if order and not binding.keeps_site_files:
+            _require_all_sites(switch, is_replacement=bool(order.candidate.file or order.candidate.installed_uid))
         switches.append(switch)
     return BindingPlan(binding=binding, entry=entry, switches=switches)
 

@@ -48,6 +48,11 @@ class HostPlan:
         has_changes = desired.bindings or desired.service or desired.agent_files or self.restoration.changes
         return not (has_changes or self.retirement.released) and self.routes.is_empty and self.renewals.is_empty
 
+    def without_consequences(self) -> HostPlan:
+        """Return the plan to show for a later step of a command, whose first step restores routes and renewals."""
+        routes = attrs.evolve(self.routes, missing=None, opens_port_80=False)
+        return attrs.evolve(self, routes=routes, renewals=attrs.evolve(self.renewals, resumed_files=()))
+
 
 def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     """Return the plan that gives the host a desired state. Raises AcmeManagerError if a fact can't be read."""
@@ -59,6 +64,8 @@ def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     renewals = plan_renewals(facts, desired, remaining)
     site_edits = merge_edits([*restoration.edits, *bindings.edits])
     routes = plan_host_routes(facts, bindings, retirement, renewals, remaining, site_edits)
+    if desired.keeps_site_files:
+        routes = routes.without_site_edits()
     return HostPlan(
         desired=desired,
         bindings=bindings,

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
+from acme_manager.agent.setup.challenges.routes import edits_site_files
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeRecord, RecordedBinding, list_bindings
@@ -57,6 +58,12 @@ class RoutesPlan:
     def is_empty(self) -> bool:
         """Whether the routes and the relay stay as they are."""
         return not (self.addition or self.missing or self.opens_port_80 or self.removals or self.closed_sockets)
+
+    def without_site_edits(self) -> RoutesPlan:
+        """Return the plan without the restorations and removals that would edit a site's file."""
+        missing = None if self.missing and edits_site_files(self.missing.change) else self.missing
+        removals = {name: change for name, change in self.removals.items() if not edits_site_files(change)}
+        return attrs.evolve(self, missing=missing, removals=removals)
 
 
 def plan_host_routes(
@@ -133,7 +140,12 @@ def _plan_missing_route(
     """Plan the route for the names that had a working route, and whose sites or relay no longer have one."""
     server = facts.web_servers.on_port_80
     listener = get_web_server_name(server)
-    names = {name for binding in routed if binding.route_listener == listener for name in binding.routed_names}
+    names = {
+        name
+        for binding in routed
+        for name in binding.routed_names
+        if binding.route_listener == listener and name in (facts.installed_names.get(binding.identity) or (name,))
+    }
     names.difference_update(new_names)
     if server is None or not names:
         return None

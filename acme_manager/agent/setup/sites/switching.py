@@ -52,6 +52,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
     dropped_names: Collection[str] = ()
+    keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
 
 class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,6 +123,8 @@ def plan_site_switch(
     plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)
     if server is None:
         return plan
+    if options.keeps_site_files:
+        return replace(plan, hook=build_reload_hook(server))
     if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:

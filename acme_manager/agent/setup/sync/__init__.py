@@ -1,1 +1,1 @@
-"""What only `sync` has: the verification of names, and its requests to the server."""
+"""What only `sync` has: its tasks, the verification of names, and its requests to the server."""

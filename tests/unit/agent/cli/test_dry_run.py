@@ -16,6 +16,7 @@ from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.sync.model import SyncPlan, SyncTask
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
 from tests.unit.agent.harness import Host, Server, host
@@ -42,6 +43,7 @@ DESTRUCTIVE = {
         ("service change www --reload-command=true --yes", "none -> true"),
         ("service remove nas --yes", "removes nas"),
     ],
+    "sync": [("sync --yes --prune", "moved: stop installing the certificate")],
     "upgrade": [("upgrade", "would upgrade")],
 }
 READ_ONLY = {
@@ -89,10 +91,12 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
     places.token.write_text(encode_bearer_token("t", "s"))
     prepare_setup(host, monkeypatch)
     prepare_upgrade(host, monkeypatch)
+    removal = SyncPlan(tasks=[SyncTask(identity="moved", is_unused=True)])
+    monkeypatch.setattr("acme_manager.agent.setup.sync.runner.plan_sync", lambda *_arguments: removal)
 
     def run_command_line(line: str) -> str:
         words = line.format(folder=folder).split()
-        root = {"setup": folder / "root", "service": folder}.get(words[0])
+        root = {"setup": folder / "root", "service": folder, "sync": folder}.get(words[0])
         own_files = f"--root={root}" if root else f"--client.config-path={folder}/client-config.yml"
         try:
             main([*words, own_files])

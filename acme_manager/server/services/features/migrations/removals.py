@@ -48,7 +48,8 @@ class SyncRemovals:
         if certificate is None:
             return ExaminedRemoval(certificate_key=binding.key)
         keep_reason = await self.rules.explain_uncovered_change(host, certificate, ())
-        return ExaminedRemoval(certificate_key=certificate.key, keep_reason=keep_reason)
+        is_abandoned = bool(keep_reason) and not await self.rules.list_other_holders(host, certificate, ())
+        return ExaminedRemoval(certificate_key=certificate.key, keep_reason=keep_reason, is_abandoned=is_abandoned)
 
     def plan(self, host: SyncingHost, uid: str) -> Removal:
         """Return a removal with what its undo needs. Store the removal before `carry_out`."""

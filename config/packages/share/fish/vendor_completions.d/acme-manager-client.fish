@@ -1,3 +1,4 @@
+complete -c acme-manager-client -n __fish_is_first_arg -a sync -d 'Make the certificates follow the sites of nginx, Apache or HAProxy.'
 complete -c acme-manager-client -n __fish_is_first_arg -a status -d 'Show this host\'s certificates: days left, next renewal and pending actions.'
 complete -c acme-manager-client -n __fish_is_first_arg -a list -d 'List the certificates on the server that this API token can read.'
 complete -c acme-manager-client -n __fish_is_first_arg -a get -d 'Print a certificate and its chain as PEM.'

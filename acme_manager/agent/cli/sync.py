@@ -1,0 +1,110 @@
+"""`acme-manager-client sync`: makes this host's certificates follow its sites."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import nullcontext, redirect_stdout
+from functools import partial
+from pathlib import Path
+
+from acme_manager.agent.cli.setup_dialogue import (
+    EXIT_NOT_SERVED,
+    NOTHING_CHANGED,
+    confirm,
+    lock_setup,
+    print_agent_problems,
+    print_lines,
+)
+from acme_manager.agent.cli.sync_flags import SyncFlags
+from acme_manager.agent.cli.sync_output import convert_to_json, describe_notices, describe_results, describe_sync_plan
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import require_root_agent
+from acme_manager.agent.setup.sync.links import plan_site_links, write_site_links
+from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
+from acme_manager.agent.setup.sync.observation import compare_host_sites
+from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
+from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.common.cli.commands import ParsedCommandLine
+from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.certificates.names import normalize_name
+
+
+def main(invocation: ParsedCommandLine) -> int:
+    """Run the command, and return its exit code."""
+    names, words = split_arguments_and_flags(SyncFlags, invocation.words)
+    flags = parse_flags_or_exit(SyncFlags, invocation.title, words)
+    options = SyncOptions(
+        site_names=[normalize_name(name) for name in names],
+        may_drop=flags.prune or not flags.yes,
+        redirects_to_https=not flags.no_redirect,
+        keeps_site_files=flags.files_only,
+        always_proposes=flags.propose,
+        waits_for_confirmation=not flags.no_wait,
+    )
+    return run_and_print_errors(partial(_run_command, flags, options))
+
+
+def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
+    places = AgentInstallation(Path(flags.root))
+    places.require_writable()
+    require_root_agent(places)
+    if not places.config.exists():
+        raise Conflict(
+            f"this host is not enrolled, because {places.config} does not exist: run the install command from "
+            "`acme-manager host add`, or from the Hosts page of the web UI"
+        )
+    with lock_setup(places, is_dry_run=flags.dry_run), redirect_stdout(sys.stderr) if flags.json else nullcontext():
+        result = _sync_host(HostEnroller.for_enrolled_host(places), flags, options)
+    if flags.json:
+        print(json.dumps(convert_to_json(result), indent=2))
+    return 0 if result.is_complete else EXIT_NOT_SERVED
+
+
+def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> SyncResult:
+    if not flags.dry_run:
+        close_interrupted_requests(host)
+    sync = HostSync(host, options)
+    plan = sync.plan
+    print_lines(describe_sync_plan(plan, sync.list_host_plans()))
+    print_lines(describe_notices(plan.notices))
+    result = SyncResult(notices=list(plan.notices))
+    if sync.has_work and flags.dry_run:
+        result.results = [TaskResult(task=task, state=TaskState.PLANNED) for task in plan.tasks]
+        result.has_changed = True
+    elif sync.has_work:
+        prompter = SettingPrompter()
+        is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
+        if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
+            raise Conflict(NOTHING_CHANGED)
+        result = sync.run(print_lines)
+        print_agent_problems(result.agent_problems)
+        print_lines(describe_results(result.results))
+        print_lines(describe_notices(result.notices[len(plan.notices) :]))
+    if flags.files_only:
+        result.has_changed |= _update_site_links(host.places, is_dry_run=flags.dry_run)
+    _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
+    return result
+
+
+def _update_site_links(places: AgentInstallation, *, is_dry_run: bool) -> bool:
+    """Give each site the links to its certificate, and return True if a link was missing or outdated."""
+    facts = HostFacts(places)
+    changes = plan_site_links(facts.common, compare_host_sites(facts, left_out_names=()), facts.installed_names)
+    print_lines(f"Link {link} to {target}" if target else f"Remove {link}" for link, target in changes.items())
+    if not is_dry_run:
+        write_site_links(changes)
+    return bool(changes)
+
+
+def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:
+    if not (has_work or result.has_changed or result.notices):
+        print("Nothing to change: the certificates match the sites.")
+    elif is_dry_run or not result.has_changed:
+        print(f"\n{NOTHING_CHANGED}")
+    elif any(item.state is TaskState.DONE for item in result.results):
+        print("\nTo undo these changes, run `sudo acme-manager-client setup --undo`.")

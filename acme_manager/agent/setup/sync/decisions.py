@@ -1,0 +1,180 @@
+"""Decides what becomes of each task, from where its names point and from the server's examination. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import attrs
+
+from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
+from acme_manager.domain.hosts.sync import (
+    SYNC_COMMAND,
+    ExaminedCertificate,
+    ExaminedRemoval,
+    NameResult,
+    NameStatus,
+)
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+_NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
+_PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
+_ABSENT_ADVICE = (
+    "Once the name points here, run this command again. If the CA can validate the name anyway, or for a private "
+    f"CA, run `{SYNC_COMMAND} --propose NAME`."
+)
+
+
+@attrs.frozen
+class NameChecks:
+    """The server's result for each name, and the names whose sites don't pass challenges to the relay yet."""
+
+    results: Mapping[str, NameResult] = attrs.field(factory=dict)
+    unrouted_names: Collection[str] = ()
+
+    def get_result(self, name: str) -> NameResult:
+        """Return a name's result. Without a route, the server can't tell this host from another machine."""
+        return _NOT_CHECKED if name in self.unrouted_names else self.results.get(name, _NOT_CHECKED)
+
+    def select(self, names: Iterable[str], *statuses: NameStatus) -> Sequence[str]:
+        """Return the names that have one of some statuses."""
+        return [name for name in names if self.get_result(name).status in statuses]
+
+    def list_departed(self, names: Iterable[str]) -> Sequence[str]:
+        """Return the names that certainly don't point to this host."""
+        return self.select(names, NameStatus.MISSING, NameStatus.ELSEWHERE)
+
+    def describe(self, name: str) -> str:
+        """Return what the server has observed for a name."""
+        result = self.get_result(name)
+        return result.detail or result.status.replace("_", " ")
+
+
+class TaskReview:
+    """Reduces one task to what can succeed, and collects a notice for each part that is left out."""
+
+    def __init__(self, task: SyncTask, checks: NameChecks, options: SyncOptions) -> None:
+        self.task = task
+        self.notices = list[SyncNotice]()
+        self._checks = checks
+        self._options = options
+
+    def remove_forbidden_names(self) -> None:
+        """Leave out the added names that the owner may not have, so that they hold back no other name."""
+        for name in self._checks.select(self.task.added_names, NameStatus.NOT_ALLOWED):
+            self._skip_added_name(name, f"gets no certificate: {self._checks.describe(name)}.", is_failure=True)
+
+    @property
+    def needs_examination(self) -> bool:
+        """Whether the server's examination can change what the task does."""
+        task = self.task
+        has_unrouted_name = any(name in self._checks.unrouted_names for name in task.names)
+        return task.needs_order or has_unrouted_name or bool(self._checks.list_departed(task.names))
+
+    def apply_examination(self, examined: ExaminedCertificate) -> None:
+        """Decide an order or an update, and who has to confirm it."""
+        self.task = attrs.evolve(self.task, needs_route=examined.needs_route)
+        if examined.refusal and self.task.needs_order:
+            self.cancel_order(f"stays as it is: {examined.refusal}")
+            return
+        reaches_host = self._checks.select(self.task.names, NameStatus.REACHES_HOST) == self.task.names
+        if examined.existing_key and self.task.needs_order and (examined.confirmation_reason or not reaches_host):
+            reason = f"this host would get the existing certificate {examined.existing_key}, with its key"
+            self.task = attrs.evolve(self.task, confirmation_reason=reason, reuses_certificate=True)
+            return
+        self._hold_back_drops(examined.other_holders)
+        if examined.needs_route:
+            unrouted = [name for name in self.task.kept_names if name in self._checks.unrouted_names]
+            self.task = attrs.evolve(self.task, unrouted_names=unrouted)
+            self.remove_absent_names(examined.other_holders)
+        if self.task.needs_order:
+            reason = examined.confirmation_reason or self.explain_unverified_names()
+            if self._options.always_proposes:
+                reason = reason or "--propose asks for a confirmation"
+            self.task = attrs.evolve(self.task, confirmation_reason=reason)
+
+    def apply_removal(self, examined: ExaminedRemoval | None, readers: Sequence[str]) -> None:
+        """Decide whether the host stops installing a certificate without sites. `readers` still use its files."""
+        task = self.task
+        message = ""
+        if readers:
+            message = f"has no site, but stays installed for other readers: {' '.join(readers)}"
+        elif not self._options.may_drop:
+            message = f"has no site any more, but stays installed. To remove the certificate, {_PRUNE_ADVICE}."
+        if message:
+            self.notices.append(SyncNotice(subjects=[task.title], message=message))
+            self.task = attrs.evolve(task, is_unused=False, dropped_names=(), unbound_names=())
+        elif examined:
+            self.task = attrs.evolve(task, notes=_describe_removal(examined))
+
+    def remove_absent_names(self, other_holders: Sequence[str] = ()) -> None:
+        """Keep the names that don't point to this host out of the order, because one such name fails the order."""
+        checks = self._checks
+        if not self._options.always_proposes:
+            absent = checks.select(self.task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
+            for name in [*checks.list_departed(self.task.added_names), *absent]:
+                self._skip_added_name(name, f"does not point to this host: {checks.describe(name)}. {_ABSENT_ADVICE}")
+        departed = checks.list_departed(self.task.kept_names)
+        if not departed or (self._options.always_proposes and self.task.needs_order):
+            return
+        if other_holders:  # the name points to one of them, or is their concern
+            holders = format_truncated_name_list(other_holders)
+            self._report_departed(departed, f"The name stays on the certificate, which {holders} also uses.")
+        elif departed == self.task.names:
+            self._report_departed(departed, "If the site has moved, remove the site, and run this command again.")
+            self._postpone_order(departed[0])
+        elif self._options.may_drop:
+            notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
+            dropped = [*self.task.dropped_names, *departed]
+            self.task = attrs.evolve(self.task, dropped_names=dropped, notes=[*self.task.notes, *notes])
+        else:
+            self._report_departed(departed, f"The next renewal may fail. To drop the name, {_PRUNE_ADVICE}.")
+            self._postpone_order(departed[0])
+
+    def explain_unverified_names(self) -> str:
+        """Return why the host's permission does not cover names that the CA may be able to validate."""
+        unverified = [
+            *self._checks.select(self.task.names, NameStatus.SHARED, NameStatus.UNREACHABLE),
+            *self._checks.list_departed(self.task.names),
+        ]
+        if not (unverified and self.task.needs_route):
+            return ""
+        return f"{unverified[0]} is not verified to reach only this host: {self._checks.describe(unverified[0])}"
+
+    def _hold_back_drops(self, other_holders: Sequence[str]) -> None:
+        if not self.task.dropped_names or (self._options.may_drop and not other_holders):
+            return
+        if other_holders:
+            message = f"stays on {self.task.title}, which {format_truncated_name_list(other_holders)} also uses."
+        else:
+            message = f"has no site any more, but stays on {self.task.title}. To drop the name, {_PRUNE_ADVICE}."
+        self.notices.append(SyncNotice(subjects=self.task.dropped_names, message=message))
+        self.task = attrs.evolve(self.task, dropped_names=())
+
+    def _postpone_order(self, departed_name: str) -> None:
+        if self.task.needs_order:
+            self.cancel_order(f"has to wait, because an order with {departed_name} would fail.")
+
+    def _report_departed(self, names: Sequence[str], advice: str) -> None:
+        for name in names:
+            message = f"does not point to this host: {self._checks.describe(name)}. {advice}"
+            self.notices.append(SyncNotice(subjects=[name], message=message))
+
+    def _skip_added_name(self, name: str, message: str, *, is_failure: bool = False) -> None:
+        self.notices.append(SyncNotice(subjects=[name], message=message, is_failure=is_failure))
+        self.task = attrs.evolve(self.task, added_names=[other for other in self.task.added_names if other != name])
+
+    def cancel_order(self, message: str) -> None:
+        """Leave the names of the certificate as they are."""
+        subjects = [*self.task.added_names, *self.task.dropped_names]
+        self.notices.append(SyncNotice(subjects=subjects, message=message, is_failure=True))
+        self.task = attrs.evolve(self.task, added_names=(), dropped_names=())
+
+
+def _describe_removal(examined: ExaminedRemoval) -> Sequence[str]:
+    key = examined.certificate_key
+    if not examined.keep_reason:
+        return [f"The server deletes {key}. The certificate can be restored, and is not revoked."]
+    notes = [f"The server keeps the certificate, because {examined.keep_reason.rstrip('.')}."]
+    if examined.is_abandoned:
+        notes.append(f"Nothing else uses the certificate. To delete it, run `acme-manager certificate delete {key}`.")
+    return notes

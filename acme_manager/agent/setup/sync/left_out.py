@@ -1,0 +1,25 @@
+"""Finds the names that a person has decided to leave without a managed certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.journal.changes import list_bindings
+
+
+def list_left_out_names(facts: HostFacts) -> Collection[str]:
+    """Return the names that were proposed but not confirmed, and those whose certificate `service remove` has removed.
+
+    The most recent decision about a name counts.
+    """
+    names = set[str]()
+    for migration in reversed(list(facts.migrations.values())):
+        if migration.selections or migration.is_declined:
+            names.update(name for candidate in migration.candidates.values() for name in candidate.names)
+            names.difference_update(name for selection in migration.selections.values() for name in selection.names)
+    removed_identities = {record.metadata.removed_identity for record in facts.changes} - {""}
+    for binding in list_bindings(facts.changes):
+        if binding.identity in removed_identities:
+            names.update(binding.names)
+    return names

@@ -1,0 +1,138 @@
+"""The options of `sync`, its tasks, and their results."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+import attrs
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.site_changes.model import ComparedSite
+
+
+@attrs.frozen(kw_only=True)
+class SyncOptions:
+    """What the user has asked for. Without `site_names`, all sites count."""
+
+    site_names: Sequence[str] = ()
+    may_drop: bool = False  # names and certificates
+    redirects_to_https: bool = True
+    keeps_site_files: bool = False
+    always_proposes: bool = False  # also if the host's permission would do, or if a name points elsewhere
+    waits_for_confirmation: bool = True
+
+
+class SyncAction(enum.StrEnum):
+    """What happens to one certificate. `repair` gives sites their certificate or their challenge route back."""
+
+    ORDER = "order"
+    UPDATE = "update"
+    REPAIR = "repair"
+    REMOVE = "remove"
+    KEEP = "keep"
+
+
+@attrs.frozen(kw_only=True)
+class SyncTask:
+    """One certificate, and how it differs from its sites.
+
+    `installed` is the certificate as the server has it now; None for a new certificate. `unbound_names` are covered,
+    but their sites have other files. `unrouted_names` are covered, but their challenges don't reach the server.
+    """
+
+    sites: Sequence[ComparedSite] = ()
+    identity: str = ""
+    installed: HostEnrollment | None = None
+    added_names: Sequence[str] = ()
+    dropped_names: Sequence[str] = ()
+    unbound_names: Sequence[str] = ()
+    unrouted_names: Sequence[str] = ()
+    is_unused: bool = False
+    needs_route: bool = False  # the built-in HTTP-01 responder validates the names
+    confirmation_reason: str = ""  # why a person has to confirm the order or the update
+    reuses_certificate: bool = False  # the confirmation gives the host an existing certificate
+    notes: Sequence[str] = ()  # for the plan
+
+    @property
+    def kept_names(self) -> Sequence[str]:
+        """The names that the certificate has, and keeps."""
+        present = self.installed.names if self.installed else ()
+        return [name for name in present if name not in self.dropped_names]
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The certificate's names after the task, the primary name first."""
+        return [*self.kept_names, *self.added_names]
+
+    @property
+    def title(self) -> str:
+        """The certificate's identity on this host, or else its primary name."""
+        return self.identity or self.names[0]
+
+    @property
+    def action(self) -> SyncAction:
+        """What the task does."""
+        if self.is_unused:
+            return SyncAction.REMOVE
+        if self.added_names or self.dropped_names:
+            return SyncAction.UPDATE if self.installed else SyncAction.ORDER
+        return SyncAction.REPAIR if self.unbound_names or self.unrouted_names else SyncAction.KEEP
+
+    @property
+    def needs_order(self) -> bool:
+        """Whether the CA has to issue a certificate, unless the host gets an existing one."""
+        return self.action in {SyncAction.ORDER, SyncAction.UPDATE}
+
+
+@attrs.frozen(kw_only=True)
+class SyncNotice:
+    """Names or certificates that `sync` leaves as they are, with the reason and what to do."""
+
+    subjects: Sequence[str]
+    message: str
+    is_failure: bool = False  # a site that reaches this host stays without its certificate
+
+
+@attrs.frozen(kw_only=True)
+class SyncPlan:
+    """The tasks that change something. `owner` and `issuer` are those of new certificates."""
+
+    tasks: Sequence[SyncTask] = ()
+    notices: Sequence[SyncNotice] = ()
+    owner: str = ""
+    issuer: str = ""
+
+    @property
+    def direct_tasks(self) -> Sequence[SyncTask]:
+        """The orders, updates and repairs that need no person on the server."""
+        return [task for task in self.tasks if not (task.is_unused or task.confirmation_reason)]
+
+    @property
+    def proposed_tasks(self) -> Sequence[SyncTask]:
+        """The orders and updates that a person has to confirm."""
+        return [task for task in self.tasks if task.confirmation_reason]
+
+    @property
+    def removals(self) -> Sequence[SyncTask]:
+        """The certificates that the host stops installing."""
+        return [task for task in self.tasks if task.is_unused]
+
+
+class TaskState(enum.StrEnum):
+    """How far a task has got. A `skipped` task has no name that points to this host, or a person has left it out."""
+
+    PLANNED = "planned"
+    DONE = "done"
+    SKIPPED = "skipped"
+    WAITING = "waiting"
+    FAILED = "failed"
+
+
+@attrs.frozen(kw_only=True)
+class TaskResult:
+    """A task as it was carried out, and what the user should know."""
+
+    task: SyncTask
+    state: TaskState
+    detail: str = ""

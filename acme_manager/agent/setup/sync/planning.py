@@ -1,0 +1,106 @@
+"""Observes the sites, asks the server, and returns what `sync` would do. Changes and stores nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import attrs
+import trio
+
+from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.setup.challenges.route_check import probe_routes_once
+from acme_manager.agent.setup.challenges.routes import edits_site_files, format_manual_route
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
+from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
+from acme_manager.agent.setup.sync.left_out import list_left_out_names
+from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan
+from acme_manager.agent.setup.sync.name_verification import verify_names
+from acme_manager.agent.setup.sync.observation import compare_host_sites
+from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
+from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, MAX_PROPOSED_NAMES
+from acme_manager.domain.hosts.sync import NameStatus, SyncExamination, SyncExaminationParams
+
+_STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
+
+
+def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder, options: SyncOptions) -> SyncPlan:
+    """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError."""
+    comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
+    tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
+    checks = _check_names(facts, host, [name for task in tasks if not task.is_unused for name in task.names])
+    reviews = [TaskReview(task, checks, options) for task in tasks]
+    for review in reviews:
+        review.remove_forbidden_names()
+    removals = [review for review in reviews if review.task.is_unused]
+    changes = _select_within_limits([item for item in reviews if item.needs_examination and not item.task.is_unused])
+    examination = _examine(host, candidates, changes, removals)
+    for number, review in enumerate(changes):
+        review.apply_examination(examination.certificates[str(number)])
+        if options.keeps_site_files:
+            _require_route_in_site_files(facts, review)
+    for review in removals:
+        examined = examination.removals.get(review.task.installed.uid) if review.task.installed else None
+        review.apply_removal(examined, _list_readers(facts, review.task.identity) if options.may_drop else ())
+    return SyncPlan(
+        tasks=[review.task for review in reviews if review.task.action is not SyncAction.KEEP],
+        notices=[
+            *(notice for review in reviews for notice in review.notices),
+            *describe_unchanged_sites(comparison, options),
+        ],
+        owner=examination.owner,
+        issuer=examination.issuer,
+    )
+
+
+def _check_names(facts: HostFacts, host: HostEnroller, names: Collection[str]) -> NameChecks:
+    """Have the server verify names. A request on this host shows whether a failure only means a missing route."""
+    checks = NameChecks(verify_names(host, names))
+    doubtful = checks.select(checks.results, *_STATUSES_WITHOUT_ROUTE)
+    if not doubtful:
+        return checks
+    server = facts.web_servers.on_port_80
+    change = facts.web_servers.predict_route_change(server, (), add=doubtful) if server else None
+    return NameChecks(checks.results, probe_routes_once(doubtful, change))
+
+
+def _select_within_limits(reviews: Sequence[TaskReview]) -> Sequence[TaskReview]:
+    """Return as many reviews as one request can have, the orders first. The other orders wait for the next command."""
+    selected = list[TaskReview]()
+    name_count = 0
+    for review in sorted(reviews, key=lambda review: not review.task.needs_order):
+        name_count += len(review.task.names)
+        if len(selected) < MAX_PROPOSED_CERTIFICATES and name_count <= MAX_PROPOSED_NAMES:
+            selected.append(review)
+        elif review.task.needs_order:
+            review.cancel_order("does not fit into this plan. Run this command again.")
+    return selected
+
+
+def _examine(
+    host: HostEnroller, candidates: CandidateBuilder, changes: Sequence[TaskReview], removals: Sequence[TaskReview]
+) -> SyncExamination:
+    if not (changes or removals):
+        return SyncExamination(owner="", issuer="")
+    proposal = build_sync_proposal({str(number): candidates.build(item.task) for number, item in enumerate(changes)})
+    removed_uids = tuple(review.task.installed.uid for review in removals if review.task.installed)
+    params = SyncExaminationParams(proposal=proposal, removed_uids=removed_uids)
+    return host.send_sync_request("/examination", params, SyncExamination)
+
+
+def _require_route_in_site_files(facts: HostFacts, review: TaskReview) -> None:
+    """Give up the work that needs a route, if the sites lack the line that includes the route."""
+    task = review.task
+    server = facts.web_servers.on_port_80
+    names = task.names if task.needs_order and task.needs_route else task.unrouted_names
+    if not (server and names and edits_site_files(facts.web_servers.predict_route_change(server, (), add=names))):
+        return
+    message = f"needs the challenge route, which --files-only does not add. {format_manual_route(server, names)}"
+    review.notices.append(SyncNotice(subjects=[task.title], message=message, is_failure=True))
+    review.task = attrs.evolve(task, added_names=(), dropped_names=(), unrouted_names=(), confirmation_reason="")
+
+
+def _list_readers(facts: HostFacts, identity: str) -> Sequence[str]:
+    search = facts.find_readers(get_certificate_paths(facts.common, identity).list_public_paths())
+    return [*search.readers, *search.problems]

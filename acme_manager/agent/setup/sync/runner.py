@@ -1,0 +1,237 @@
+"""Carries out a plan of `sync` in up to three steps, each of which is one desired state.
+
+The steps that need nobody come first: the tasks that the host's permission covers, and then the removals. A proposal
+comes last, because a person may take long to confirm.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterator, Sequence
+from functools import cached_property
+
+import attrs
+
+from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.runner import apply_plan
+from acme_manager.agent.setup.desired.model import DesiredState
+from acme_manager.agent.setup.desired.sync import build_state_with_certificates, build_state_without_certificates
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
+from acme_manager.agent.setup.sync.candidates import CandidateBuilder
+from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
+from acme_manager.agent.setup.sync.open_requests import find_open_proposal
+from acme_manager.agent.setup.sync.planning import plan_sync
+from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, submit_sync_request
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+
+
+@attrs.define(kw_only=True)
+class SyncResult:
+    """What a command has done. `proposal` is the proposal that still waits for a person."""
+
+    results: list[TaskResult] = attrs.field(factory=list)
+    notices: list[SyncNotice] = attrs.field(factory=list)
+    has_changed: bool = False
+    proposal: MigrationStatus | None = None
+    agent_problems: Sequence[str] = ()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing has failed, and nothing waits for a person."""
+        is_open = any(result.state in {TaskState.FAILED, TaskState.WAITING} for result in self.results)
+        return not (is_open or any(notice.is_failure for notice in self.notices))
+
+
+class _RemovalSession(ServerSession):
+    """Has the server delete the removed certificates, while the host's token still shows that the host has had them."""
+
+    def __init__(self, host: HostEnroller, request: MigrationRequest) -> None:
+        super().__init__(host)
+        self._request = request
+
+    def release(self) -> Sequence[str]:
+        """Submit the removals, and return the server's warnings."""
+        if not self._request.removed_uids:
+            return []
+        try:
+            warnings = submit_sync_request(self.host, self._request).warnings
+        except AcmeManagerError as error:
+            warnings = (f"the server has not deleted the removed certificates: {error}",)
+        return [f"Warning: {warning}" for warning in warnings]
+
+
+class HostSync:
+    """One command. The constructor plans, and changes nothing. Everything raises AcmeManagerError and OSError."""
+
+    def __init__(self, host: HostEnroller, options: SyncOptions) -> None:
+        self._host = host
+        self._options = options
+        self._facts = self._observe()
+        self._candidates = CandidateBuilder(self._facts)
+        self.plan: SyncPlan = plan_sync(self._facts, host, self._candidates, options)
+        self._group = secrets.token_hex(8)
+        self._direct = self._create_session(create_sync_request(host), self.plan.direct_tasks)
+        self._result = SyncResult(notices=list(self.plan.notices))
+
+    @cached_property
+    def _direct_plan(self) -> HostPlan:
+        """The first step. Without tasks, the plan has only what follows from the host's state, such as a lost route."""
+        if self._direct.tasks:
+            return self._plan_session(self._facts, self._direct)
+        return plan_host(self._facts, DesiredState(keeps_site_files=self._options.keeps_site_files))
+
+    def list_host_plans(self) -> Iterator[HostPlan]:
+        """Yield the changes to the host that the steps expect, each for the host as it is now."""
+        if not self._direct_plan.is_empty:
+            yield self._direct_plan
+        dropped_names = _list_dropped_names(self.plan.tasks)
+        if dropped_names or self.plan.removals:
+            yield self._plan_removals(self._facts, dropped_names, "").without_consequences()
+        if self.plan.proposed_tasks:
+            session = self._create_session(create_sync_request(self._host), self.plan.proposed_tasks)
+            yield self._plan_session(self._facts, session).without_consequences()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the command would change anything."""
+        return bool(self.plan.tasks) or not self._direct_plan.is_empty
+
+    @property
+    def is_only_proposal(self) -> bool:
+        """Whether nothing happens, and nothing is dropped, before a person has confirmed on the server."""
+        tasks = self.plan.tasks
+        return self._direct_plan.is_empty and tasks == self.plan.proposed_tasks and not _list_dropped_names(tasks)
+
+    def run(self, output: Output) -> SyncResult:
+        """Make the changes, while holding the journal's lock."""
+        if self._direct.tasks:
+            self._deploy(self._facts, self._direct_plan, self._direct, output)
+        elif not self._direct_plan.is_empty:
+            self._apply(self._facts, self._direct_plan, output)
+            self._result.has_changed = True
+        self._remove(self.plan.removals, self._result.results, output)
+        proposed_tasks = [*self.plan.proposed_tasks, *self._direct.deferred_tasks]
+        if proposed_tasks:
+            earlier_count = len(self._result.results)
+            self._propose(proposed_tasks, output)
+            self._remove((), self._result.results[earlier_count:], output)
+        return self._result
+
+    def _observe(self) -> HostFacts:
+        return HostFacts(self._host.places, self._host.tls)
+
+    def _create_session(self, request: MigrationRequest, tasks: Sequence[SyncTask]) -> SyncSession:
+        return SyncSession(self._host, request, tasks, self._candidates, self.plan, self._options)
+
+    def _plan_session(self, facts: HostFacts, session: SyncSession) -> HostPlan:
+        desired = build_state_with_certificates(
+            session.list_bindings(), session.request.id, self._group, keeps_site_files=self._options.keeps_site_files
+        )
+        return plan_host(facts, desired)
+
+    def _plan_removals(
+        self, facts: HostFacts, dropped_names: Collection[str], migration_id: str, *, removes_entries: bool = True
+    ) -> HostPlan:
+        identities = [task.identity for task in self.plan.removals] if removes_entries else []
+        desired = build_state_without_certificates(
+            facts, identities, dropped_names, migration_id, self._group, keeps_site_files=self._options.keeps_site_files
+        )
+        return plan_host(facts, desired)
+
+    def _apply(
+        self, facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None = None
+    ) -> HostResult:
+        run = apply_plan(facts, plan, output, session)
+        self._result.agent_problems = run.agent_problems
+        return run
+
+    def _deploy(self, facts: HostFacts, plan: HostPlan, session: SyncSession, output: Output) -> None:
+        results = session.report(self._apply(facts, plan, output, session))
+        self._result.results += results
+        self._result.notices += session.notices
+        if any(result.state is TaskState.DONE for result in results) or plan.routes.missing:
+            self._result.has_changed = True
+        else:
+            self._forget_failed_attempt(session.request)
+
+    def _forget_failed_attempt(self, request: MigrationRequest) -> None:
+        """Delete the records of a step that has left nothing behind, so that an undo finds the last real change."""
+        facts = self._observe()
+        records = [record for record in facts.changes if record.metadata.migration == request.id]
+        is_installed = any(binding.identity for record in records for binding in record.metadata.bindings)
+        if is_installed or plan_host(facts, DesiredState()).routes.removals:
+            return
+        journal = Journal(facts.places)
+        journal.delete_changes(records)
+        if not request.needs_confirmation:
+            journal.delete_migration(request.id)
+
+    def _remove(self, removals: Sequence[SyncTask], results: Sequence[TaskResult], output: Output) -> None:
+        """Remove entries, and stop the old client's renewal of their names and of the names that `results` dropped."""
+        done = [result.task for result in results if result.state is TaskState.DONE]
+        dropped_names = _list_dropped_names([*removals, *done])
+        if not (removals or dropped_names):
+            return
+        facts = self._observe()
+        request = create_sync_request(self._host)
+        request.removed_uids = {task.identity: task.installed.uid for task in removals if task.installed}
+        plan = self._plan_removals(facts, dropped_names, request.id, removes_entries=bool(removals))
+        state = TaskState.FAILED if plan.refusals else TaskState.DONE
+        if not (plan.refusals or plan.is_empty):
+            self._apply(facts, plan, output, _RemovalSession(self._host, request))
+            self._result.has_changed = True
+        for task in removals:
+            detail = "\n".join(map(str, plan.refusals or task.notes))
+            self._result.results.append(TaskResult(task=task, state=state, detail=detail))
+
+    def _propose(self, tasks: Sequence[SyncTask], output: Output) -> None:
+        """Submit or continue a proposal, and deploy what a person confirms."""
+        session = self._create_session(create_sync_request(self._host), tasks)
+        session.request.needs_confirmation = True
+        session.propose_tasks(list(session.tasks))
+        earlier = find_open_proposal(self._host, session.request.candidates)
+        if earlier:
+            session = self._create_session(earlier[0], tasks)
+            status = earlier[1]
+        else:
+            status = submit_sync_request(self._host, session.request)
+            self._result.has_changed = True
+        if status.state is MigrationState.PROPOSED:
+            output([f"\nConfirm the proposal at {status.confirmation_url}", _format_confirm_command(status)])
+            if self._options.waits_for_confirmation:
+                output([f"Waiting for the confirmation. If you stop this command, continue with `{SYNC_COMMAND}`."])
+                status = session.client.wait_for_decision()
+        if status.state is MigrationState.PROPOSED:
+            self._result.proposal = status
+            detail = f"After the confirmation, run `{SYNC_COMMAND}` again."
+            self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in tasks]
+            return
+        self._deploy_decision(session, status, output)
+
+    def _deploy_decision(self, session: SyncSession, status: MigrationStatus, output: Output) -> None:
+        request = session.request
+        request.is_declined = status.state is MigrationState.DECLINED
+        if not request.is_declined:
+            request.update(status)
+        Journal(self._host.places).save_migration(request)
+        for key, task in session.tasks.items():
+            if request.is_declined or key not in request.selections:
+                detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."
+                self._result.results.append(TaskResult(task=task, state=TaskState.SKIPPED, detail=detail))
+        if not request.is_declined:
+            facts = self._observe()
+            self._deploy(facts, self._plan_session(facts, session), session, output)
+
+
+def _list_dropped_names(tasks: Sequence[SyncTask]) -> Collection[str]:
+    return {name for task in tasks for name in (*task.dropped_names, *(task.names if task.is_unused else ()))}
+
+
+def _format_confirm_command(status: MigrationStatus) -> str:
+    return f"or with `acme-manager host confirm {status.id}`."

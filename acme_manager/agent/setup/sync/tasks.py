@@ -1,0 +1,124 @@
+"""Turns the differences between sites and certificates into tasks, before the server is asked. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+import attrs
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
+from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
+from acme_manager.common.errors import NotFound
+from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.sites import SiteStatus
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+
+_UNCHANGED_SITE_MESSAGES = {
+    SiteStatus.LEFT_OUT: f"left out earlier. To get a certificate, run `{SYNC_COMMAND} NAME`.",
+    SiteStatus.OWN_CERTIFICATE: (
+        f"keeps a certificate that the agent does not manage. To replace that certificate, run `{SYNC_COMMAND} NAME`."
+    ),
+}
+
+
+def list_tasks(
+    comparison: SiteComparison, installed: Mapping[str, HostEnrollment], options: SyncOptions
+) -> Sequence[SyncTask]:
+    """Return a task for each new certificate, and for each installed certificate that has or had sites.
+
+    `installed` has the host's certificates that the server knows, by identity. Raises NotFound for an unknown site.
+    """
+    sites_by_identity = defaultdict[str, list[ComparedSite]](list)
+    for site in comparison.sites:
+        if site.status not in _UNCHANGED_SITE_MESSAGES:
+            sites_by_identity[site.identity].append(site)
+    tasks = [
+        SyncTask(sites=change.sites, added_names=change.added_names)
+        for change in comparison.changes
+        if change.certificate is None
+    ]
+    changes = {change.certificate.identity: change for change in comparison.changes if change.certificate}
+    for certificate in comparison.certificates:
+        change = changes.get(certificate.identity, CertificateChange())
+        sites = sites_by_identity[certificate.identity] or change.sites
+        current = installed.get(certificate.identity)
+        if change.is_unused:
+            tasks.append(SyncTask(sites=sites, identity=certificate.identity, installed=current, is_unused=True))
+        elif sites and current:
+            tasks.append(_build_update(certificate.identity, current, change, sites))
+        elif sites and not certificate.is_fixed:
+            tasks.append(_build_replacement(certificate, change, sites))
+    if options.keeps_site_files:
+        tasks = [attrs.evolve(task, unbound_names=()) for task in tasks]
+    if options.site_names:
+        _require_known_names(comparison, tasks, options.site_names)
+        tasks = [_limit_to_sites(task, options.site_names) for task in tasks if _has_name(task, options.site_names)]
+    return tasks
+
+
+def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
+    """Yield the sites that stay as they are until a person names them, and what could not be read."""
+    for status, message in _UNCHANGED_SITE_MESSAGES.items():
+        names = [site.names[0] for site in comparison.sites if site.status is status and site.names]
+        if names and not options.site_names:
+            yield SyncNotice(subjects=names, message=message)
+    for error in comparison.read_errors:
+        message = f"Not all sites could be read, so nothing is dropped: {error}"
+        yield SyncNotice(subjects=(), message=message, is_failure=True)
+
+
+def _build_update(
+    identity: str, current: HostEnrollment, change: CertificateChange, sites: Sequence[ComparedSite]
+) -> SyncTask:
+    """Return the task for an installed certificate. The server may already have names that the host's files lack."""
+    return SyncTask(
+        sites=sites,
+        identity=identity,
+        installed=current,
+        added_names=[name for name in change.added_names if name not in current.names],
+        dropped_names=[name for name in change.dropped_names if name in current.names],
+        unbound_names=[*change.unbound_names, *(name for name in change.added_names if name in current.names)],
+    )
+
+
+def _build_replacement(lost: ManagedCertificate, change: CertificateChange, sites: Sequence[ComparedSite]) -> SyncTask:
+    """Return the order for the sites of a certificate that the server no longer gives to this host."""
+    return SyncTask(
+        sites=sites,
+        added_names=[name for name in (*lost.names, *change.added_names) if name not in change.dropped_names],
+        notes=[f"The server no longer has {lost.identity} for this host."],
+    )
+
+
+def _list_known_names(task: SyncTask) -> Collection[str]:
+    return {*task.names, *task.dropped_names, *(name for site in task.sites for name in site.names)}
+
+
+def _has_name(task: SyncTask, names: Collection[str]) -> bool:
+    return not set(names).isdisjoint(_list_known_names(task))
+
+
+def _limit_to_sites(task: SyncTask, names: Collection[str]) -> SyncTask:
+    """Return a task without the work for the certificate's other sites."""
+    if task.installed is None or task.is_unused or task.installed.names[0] in names:
+        return task
+    selected = {*names, *(name for site in task.sites if not set(site.names).isdisjoint(names) for name in site.names)}
+    return attrs.evolve(
+        task,
+        added_names=[name for name in task.added_names if name in selected],
+        dropped_names=[name for name in task.dropped_names if name in selected],
+        unbound_names=[name for name in task.unbound_names if is_name_covered(selected, name)],
+    )
+
+
+def _require_known_names(comparison: SiteComparison, tasks: Sequence[SyncTask], names: Sequence[str]) -> None:
+    known = {name for task in tasks for name in _list_known_names(task)}
+    known.update(name for site in comparison.sites for name in site.names)
+    unknown = [name for name in names if name not in known]
+    if unknown:
+        raise NotFound(
+            f"no site of nginx, Apache or HAProxy on this host has the name {', '.join(unknown)}: add the name to a "
+            "site, or run the command without names"
+        )

@@ -1,0 +1,154 @@
+"""What `sync` does with one certificate, depending on where its names point and on the server's examination."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
+from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions, SyncTask
+from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
+
+APEX, WWW, SHOP = "example.com", "www.example.com", "shop.example.com"
+PERMITTED = ExaminedCertificate(needs_route=True)
+ON_TERMINAL = SyncOptions(may_drop=True)
+WITH_YES = SyncOptions()
+
+
+def build_task(present=(), **fields) -> SyncTask:
+    installed = HostEnrollment(owner="web", names=present, entry={}, token="", uid="uid") if present else None
+    return SyncTask(identity="public/example.com" if present else "", installed=installed, **fields)
+
+
+def review(task, statuses=None, *, options=ON_TERMINAL, examined=PERMITTED, unrouted=()) -> TaskReview:
+    statuses = dict.fromkeys([*task.names, *task.dropped_names], NameStatus.REACHES_HOST) | (statuses or {})
+    checks = NameChecks({name: NameResult(status=status) for name, status in statuses.items()}, unrouted)
+    result = TaskReview(task, checks, options)
+    result.remove_forbidden_names()
+    if result.needs_examination:
+        result.apply_examination(examined)
+    return result
+
+
+def list_subjects(result: TaskReview) -> list[str]:
+    return [name for notice in result.notices for name in notice.subjects]
+
+
+@pytest.mark.parametrize(
+    "status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED]
+)
+def test_name_that_does_not_point_here_holds_back_no_other_name(status) -> None:
+    result = review(build_task(added_names=[APEX, WWW]), {APEX: status})
+
+    assert (result.task.names, result.task.confirmation_reason, list_subjects(result)) == ([WWW], "", [APEX])
+
+
+def test_name_without_a_route_is_verified_only_after_the_route_is_added() -> None:
+    result = review(build_task(added_names=[APEX]), {APEX: NameStatus.ELSEWHERE}, unrouted=[APEX])
+
+    assert (result.task.action, result.task.confirmation_reason, result.notices) == (SyncAction.ORDER, "", [])
+
+
+def test_lost_route_is_repaired_and_drops_no_name() -> None:
+    result = review(build_task([APEX, WWW]), {WWW: NameStatus.ELSEWHERE}, unrouted=[WWW])
+
+    assert (result.task.action, result.task.names) == (SyncAction.REPAIR, [APEX, WWW])
+
+
+def test_name_that_has_moved_away_is_dropped_after_a_confirmation() -> None:
+    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE})
+
+    assert result.task.names == [WWW, SHOP]
+
+
+def test_yes_places_no_order_that_a_moved_name_would_fail() -> None:
+    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE}, options=WITH_YES)
+
+    assert result.task.action is SyncAction.KEEP
+    assert "--prune" in result.notices[0].message
+    assert result.notices[-1].is_failure
+
+
+def test_certificate_whose_names_all_point_elsewhere_is_only_reported() -> None:
+    result = review(build_task([APEX, WWW]), dict.fromkeys([APEX, WWW], NameStatus.ELSEWHERE))
+
+    assert (result.task.action, list_subjects(result)) == (SyncAction.KEEP, [APEX, WWW])
+
+
+def test_names_of_a_dns_01_certificate_may_point_anywhere() -> None:
+    examined = ExaminedCertificate(confirmation_reason="the certificate needs DNS-01")
+    result = review(
+        build_task([APEX], added_names=[WWW]), dict.fromkeys([APEX, WWW], NameStatus.MISSING), examined=examined
+    )
+
+    assert (result.task.names, result.task.confirmation_reason) == ([APEX, WWW], examined.confirmation_reason)
+
+
+@pytest.mark.parametrize(
+    ("status", "options", "examined"),
+    [
+        (NameStatus.SHARED, ON_TERMINAL, PERMITTED),
+        (NameStatus.ELSEWHERE, ON_TERMINAL, ExaminedCertificate(needs_route=True, existing_key="web/shop")),
+        (NameStatus.UNREACHABLE, SyncOptions(always_proposes=True), PERMITTED),
+        (NameStatus.REACHES_HOST, SyncOptions(always_proposes=True), PERMITTED),
+        (
+            NameStatus.NOT_CHECKED,
+            ON_TERMINAL,
+            ExaminedCertificate(needs_route=True, confirmation_reason="no permission"),
+        ),
+    ],
+    ids=["balanced pair", "moving site", "server behind NAT", "private CA", "no permission"],
+)
+def test_person_confirms_what_the_permission_does_not_cover(status, options, examined) -> None:
+    result = review(build_task(added_names=[SHOP]), {SHOP: status}, options=options, examined=examined)
+
+    assert result.task.names == [SHOP]
+    assert result.task.confirmation_reason
+
+
+@pytest.mark.parametrize(
+    ("options", "readers", "action"),
+    [
+        (ON_TERMINAL, [], SyncAction.REMOVE),
+        (WITH_YES, [], SyncAction.KEEP),
+        (ON_TERMINAL, ["Postfix"], SyncAction.KEEP),
+    ],
+)
+def test_certificate_without_sites_stays_for_yes_and_for_other_readers(options, readers, action) -> None:
+    result = TaskReview(build_task([APEX], is_unused=True), NameChecks(), options)
+    result.apply_removal(ExaminedRemoval(certificate_key="web/public/example.com"), readers)
+
+    assert (result.task.action, bool(result.notices)) == (action, action is SyncAction.KEEP)
+
+
+def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() -> None:
+    generator = random.Random(1)
+    names = [f"{letter}.example.com" for letter in "abcde"]
+    for _ in range(3000):
+        present = generator.sample(names, generator.randint(0, 3))
+        absent = [name for name in names if name not in present]
+        task = build_task(
+            present,
+            added_names=generator.sample(absent, generator.randint(0 if present else 1, 2)),
+            dropped_names=generator.sample(present, generator.randint(0, max(len(present) - 1, 0))),
+        )
+        statuses = {name: generator.choice([NameStatus.REACHES_HOST, *NameStatus]) for name in names}
+        unrouted = generator.sample(names, generator.randint(0, 1))
+        options = SyncOptions(may_drop=generator.random() < 0.5)
+        examined = ExaminedCertificate(needs_route=True, other_holders=generator.choice([(), (), ("the host web-2",)]))
+
+        result = review(task, statuses, options=options, examined=examined, unrouted=unrouted)
+
+        decided = result.task
+        case = (task, statuses, unrouted, options, examined, decided)
+        if not options.may_drop or examined.other_holders:
+            assert not decided.dropped_names, case
+        if present:
+            assert decided.names, case
+        if decided.needs_order and not decided.confirmation_reason:
+            failing = {NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE, NameStatus.SHARED}
+            assert all(name in unrouted or statuses[name] not in failing for name in decided.names), case
+        omitted = {*task.added_names, *task.dropped_names} - {*decided.added_names, *decided.dropped_names}
+        assert omitted <= set(list_subjects(result)), case
