@@ -1,0 +1,243 @@
+"""Runs the manual's page "Manage sites" on hosts that were migrated from certbot, against a validating CA."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import trio
+
+from scripts.support.markdown_pages import blocks
+from tests.integration.machines import Machine
+from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
+from tests.integration.migration.site_owner import (
+    EXIT_INCOMPLETE,
+    UNDO,
+    add_site,
+    confirm_next_proposal,
+    disable_site,
+    enroll,
+    expect_current_certificates,
+    expect_nothing_changed,
+    find_certificate,
+    get_site_file,
+    list_certificates,
+    list_installed_uids,
+    observe,
+    point_name,
+    renew_and_wait,
+    set_site_names,
+    set_up_certbot_site,
+    sync_as_script,
+)
+from tests.support import closing_check
+from tests.support.manual import output_matches, steps
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import find_program
+
+pytestmark = pytest.mark.starts_first
+
+PAGE = "docs/getting-started/manage-sites.md"
+MAIN, SHOP, BLOG, DENTIST, LAWYER, TEMPLATED = (
+    f"{label}.{ZONE}" for label in ("www", "shop", "blog", "dentist", "lawyer", "templated")
+)
+QUESTION = "Make these changes?"
+LINKS = f"/var/lib/acme-manager-client/certificates/sites/{TEMPLATED}"
+
+
+def list_examples(heading: str, language: str):
+    return [
+        block for block in blocks(PAGE) if (block.heading, block.language, block.run) == (heading, language, "tested")
+    ]
+
+
+async def follow_page(machine: Machine, heading: str, number: int = 0, *, questions: int = 1) -> None:
+    """Run a section's command on a terminal, and compare the output with the page."""
+    (step,) = steps(list_examples(heading, "console")[number])
+    command = step.command.strip().removeprefix("sudo ")
+    output = await trio.to_thread.run_sync(machine.run_on_terminal, command, abandon_on_cancel=True)
+    output = output.replace("\r", "")
+    assert output_matches(step.output, output), output
+    assert output.count(QUESTION) == questions, output
+
+
+async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) -> None:
+    for program in ("systemd-nspawn", "certbot", "nginx"):
+        find_program(program)
+    if reason := why_no_hosts():
+        pytest.skip(reason)
+    async with open_lab(tmp_path, ("web-1", "web-2")) as lab:
+        first, second = lab.machines.values()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(migrate_from_certbot, lab, first, MAIN, SHOP)
+            nursery.start_soon(migrate_from_certbot, lab, second, BLOG)
+        with observe(lab, first, MAIN).expect_no_failed_handshake():
+            with expect_nothing_changed(lab, first):
+                await follow_page(first, "Manage sites", questions=0)
+            await add_and_remove_site(lab, first)
+            with observe(lab, first, SHOP).expect_no_failed_handshake():
+                await restore_old_site_file(lab, first)
+            await try_to_get_name_of_other_host(lab, first, second)
+            await move_site(lab, first, second)
+            await rebuild_and_retire(lab, second)
+            await use_templates(lab, first)
+            await renew_and_wait(lab, first, [MAIN, TEMPLATED])
+        await closing_check.run_now()
+        assert list_certificates(lab).keys() == {frozenset([MAIN]), frozenset([TEMPLATED])}
+        assert [alert for alert in lab.server.read_api("/alerts") if alert["severity"] != "info"] == []
+
+
+async def migrate_from_certbot(lab: Lab, machine: Machine, *names: str) -> None:
+    for name in names:
+        await set_up_certbot_site(lab, machine, name)
+    machine.run("cp -r /etc/nginx/sites-available /root/old-sites")
+    await enroll(lab, machine, "--allow-sync")
+
+
+async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
+    www = f"www.{DENTIST}"
+    (site,) = list_examples("Add a site", "nginx")
+    get_site_file(machine, DENTIST).write_text(site.text)
+    machine.run(f"ln -s ../sites-available/{DENTIST} /etc/nginx/sites-enabled/; systemctl reload nginx")
+    await lab.publish(machine, DENTIST)
+    with expect_nothing_changed(lab, machine):
+        assert (await sync_as_script(machine, "--dry-run"))["changed"]
+    await follow_page(machine, "Add a site")
+    expect_current_certificates(lab, machine, DENTIST)
+    redirect = machine.run(f"curl -s -o /dev/null -w '%{{redirect_url}}' http://{DENTIST}/page?query")
+    assert redirect.strip() == f"https://{DENTIST}/page?query"
+    uids = list_installed_uids(machine)
+    site_lines = get_site_file(machine, DENTIST).read_text()
+
+    with observe(lab, machine, DENTIST).expect_no_failed_handshake():
+        set_site_names(machine, DENTIST, DENTIST, www)
+        with expect_nothing_changed(lab, machine):  # the name is not in DNS yet
+            result = await sync_as_script(machine)
+        assert (result["changed"], result["notices"][0]["subjects"]) == (False, [www])
+        await lab.publish(machine, www)
+        await follow_page(machine, "Add a name")
+    expect_current_certificates(lab, machine, DENTIST, www)
+
+    with observe(lab, machine, www).expect_no_failed_handshake():
+        set_site_names(machine, DENTIST, www)
+        with expect_nothing_changed(lab, machine):
+            assert not (await sync_as_script(machine))["changed"], "--yes only adds"
+        await follow_page(machine, "Remove a name")
+        renamed = find_certificate(lab, www)
+        assert (renamed["names"], renamed["id"].rpartition("/")[2]) == ([www], www)
+        assert list_installed_uids(machine) == uids
+        assert get_site_file(machine, DENTIST).read_text() == site_lines.replace(f"name {DENTIST};", f"name {www};")
+        await closing_check.run_now()
+        await renew_and_wait(lab, machine, [www])
+
+    disable_site(machine, DENTIST)
+    await follow_page(machine, "Remove a site")
+    assert frozenset([www]) not in list_certificates(lab)
+    await run_on(machine, UNDO)
+    assert list_installed_uids(machine) == uids
+    assert find_certificate(lab, www)
+    assert (await sync_as_script(machine, "--prune"))["changed"]
+    await closing_check.run_now()
+
+
+async def restore_old_site_file(lab: Lab, machine: Machine) -> None:
+    """Restore the file from before the migration, and let certbot add a name. Then undo the repair, and repeat it."""
+    extra = f"outlet.{ZONE}"
+    await lab.publish(machine, extra)
+    machine.run(f"cp /root/old-sites/{SHOP} /etc/nginx/sites-available/")
+    set_site_names(machine, SHOP, SHOP, extra)
+    await run_on(machine, f"certbot --nginx --expand -d {SHOP},{extra}")
+    with observe(lab, machine, extra).expect_no_failed_handshake():
+        await follow_page(machine, "Restore an old site file")
+        expect_current_certificates(lab, machine, SHOP, extra)
+        await closing_check.run_now()
+        await run_on(machine, UNDO)
+        assert find_certificate(lab, SHOP)["names"] == [SHOP]
+        assert (await sync_as_script(machine))["changed"]
+        await renew_and_wait(lab, machine, [SHOP, extra])
+    await point_name(lab, extra, None)  # the customer gives the name up, and nobody edits the site
+    result = await sync_as_script(machine, "--prune")
+    assert [item["dropped_names"] for item in result["certificates"]] == [[extra]], result
+    assert "autorenew = False" in machine.file(f"/etc/letsencrypt/renewal/{SHOP}.conf").read_text()
+
+
+async def try_to_get_name_of_other_host(lab: Lab, owner: Machine, other: Machine) -> None:
+    """Give a host sites for names that point to another enrolled host, whose relay would answer the CA."""
+    alias = f"alias.{MAIN}"
+    await lab.publish(owner, LAWYER, alias)
+    set_site_names(owner, MAIN, MAIN, LAWYER, alias)
+    add_site(other, LAWYER)
+    set_site_names(other, BLOG, BLOG, alias)
+    with expect_nothing_changed(lab, other):
+        result = await sync_as_script(other)
+    assert not result["changed"]
+    assert {name for notice in result["notices"] for name in notice["subjects"]} == {LAWYER, alias}
+    disable_site(other, LAWYER)
+    set_site_names(other, BLOG, BLOG)
+    set_site_names(owner, MAIN, MAIN)
+
+
+async def move_site(lab: Lab, old: Machine, new: Machine) -> None:
+    serial = find_certificate(lab, SHOP)["serial"]
+    with observe(lab, old, SHOP).expect_no_failed_handshake():
+        add_site(new, SHOP)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(confirm_next_proposal, lab, new)
+            await follow_page(new, "Move a site", questions=0)
+    with observe(lab, new, SHOP).expect_no_failed_handshake():
+        await point_name(lab, SHOP, new)
+        disable_site(old, SHOP)
+        await follow_page(old, "Move a site", 1)
+        assert find_certificate(lab, SHOP)["serial"] == serial
+        await renew_and_wait(lab, new, [SHOP])
+    await closing_check.run_now()
+
+
+async def rebuild_and_retire(lab: Lab, machine: Machine) -> None:
+    names = [BLOG, SHOP]
+    uids = list_installed_uids(machine)
+    machine.run("""
+systemctl disable --now acme-manager-client
+rm -r /etc/acme-manager/* /var/lib/acme-manager-client /etc/nginx/acme-manager /etc/letsencrypt/live /var/www/*.com
+rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
+""")
+    for name in names:
+        add_site(machine, name)
+    (example,) = list_examples("Rebuild a host", "bash")
+    await enroll(lab, machine, *example.text.split()[3:], select=names)
+    assert list_installed_uids(machine) == uids
+    await renew_and_wait(lab, machine, names)
+    await closing_check.run_now()
+
+    for name in names:
+        disable_site(machine, name)
+    result = await sync_as_script(machine, "--prune")
+    for command in re.findall(r"`acme-manager (certificate delete [^`]+)`", json.dumps(result)):
+        await lab.run_admin_cli(*command.split(), "--yes")
+    machine.run("systemctl stop acme-manager-client")
+    (example,) = list_examples("Retire a host", "bash")
+    await lab.run_admin_cli(*example.text.split()[1:])
+
+
+async def use_templates(lab: Lab, machine: Machine) -> None:
+    """Get a certificate for a site that `sync` may not edit, first without the route's line, and then with it."""
+    await lab.publish(machine, TEMPLATED)
+    add_site(machine, TEMPLATED)
+    with expect_nothing_changed(lab, machine):
+        result = await sync_as_script(machine, "--files-only", exit_code=EXIT_INCOMPLETE)
+    route_line = "include acme-manager/challenge-route*.conf;"
+    assert route_line in json.dumps(result["notices"])
+    site = get_site_file(machine, TEMPLATED)
+    plain = site.read_text().replace("{\n", f"{{\n    {route_line}\n", 1)
+    site.write_text(plain)
+    machine.run("systemctl reload nginx")
+    assert (await sync_as_script(machine, "--files-only"))["changed"]
+    assert site.read_text() == plain
+    tls = f"listen 443 ssl; ssl_certificate {LINKS}/fullchain.pem; ssl_certificate_key {LINKS}/privkey.pem;"
+    site.write_text(plain.replace("listen 80;", f"listen 80; {tls}"))
+    machine.run("systemctl reload nginx")
+    with expect_nothing_changed(lab, machine):
+        assert not (await sync_as_script(machine, "--files-only"))["changed"]
+        assert not (await sync_as_script(machine))["changed"]
