@@ -29,7 +29,7 @@ _BENCHES = {
     "plugins": "a DNS record with each family of providers",
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
-    "new-sites": "HTTPS for new nginx sites on an enrolled host, next to certbot --nginx; needs root",
+    "sync": "acme-manager-client sync on a host with many sites, next to certbot; needs root",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
     "endpoints": "CPU time of routine checks; orders and pages while 5,000 endpoints are checked, half hanging",
@@ -77,17 +77,17 @@ _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("idle", "issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
-    "pebble": ("pebble", (*_CA, "start", "new-sites")),
-    "named": ("bind9", (*_CA, "start", "plugins", "new-sites")),
+    "pebble": ("pebble", (*_CA, "start", "sync")),
+    "named": ("bind9", (*_CA, "start", "plugins", "sync")),
     "lego": ("lego", ("lego", "plugins")),
-    "certbot": ("certbot", ("certbot", "new-sites")),
-    "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("new-sites",)),
-    "nginx": ("nginx-light", ("new-sites",)),
-    "systemd-nspawn": ("systemd-container", ("new-sites",)),
+    "certbot": ("certbot", ("certbot", "sync")),
+    "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("sync",)),
+    "nginx": ("nginx-light", ("sync",)),
+    "systemd-nspawn": ("systemd-container", ("sync",)),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
-    "curl": ("curl", ("connections", "new-sites")),
+    "curl": ("curl", ("connections", "sync")),
     "wrk": ("wrk", ("api",)),
-    "ip": ("iproute2", ("sites", "new-sites")),
+    "ip": ("iproute2", ("sites", "sync")),
     "chromium-headless-shell": ("chromium-headless-shell", ("ui",)),
 }
 
@@ -107,7 +107,7 @@ def main(arguments: list[str]) -> int:
     sizes = "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000)"
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
-    parser.add_argument("--sites", type=_count, default=20, help="new-sites: how many (20)")
+    parser.add_argument("--sites", type=_count, default=100, help="sync: how many the host has (100)")
     parser.add_argument("--followers", type=_count, help="agents: also measure this many long polls on one node")
     parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
     parser.add_argument("--entries", type=_count, default=100_500, help="access-review: audit entries (100500)")

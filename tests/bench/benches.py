@@ -36,7 +36,6 @@ from tests.bench.issue import Plan, bench_issue
 from tests.bench.journeys import bench_journeys
 from tests.bench.large_requests import bench_requests
 from tests.bench.leader_faults import bench_busy, bench_crashes, bench_stalls
-from tests.bench.new_sites import bench_new_sites
 from tests.bench.planned_stops import bench_planned_stops
 from tests.bench.plugins import bench_plugins
 from tests.bench.renewals import bench_renewals
@@ -44,6 +43,7 @@ from tests.bench.ring import bench_ring
 from tests.bench.ring_start import bench_cold_start
 from tests.bench.sites import bench_sites
 from tests.bench.start import bench_start
+from tests.bench.sync import bench_sync
 from tests.bench.ui import bench_ui
 from tests.support.private_network import enter_private_network
 from tests.support.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
@@ -92,7 +92,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
         "agent": partial(bench_agent, rounds, 60 if given.idle is None else given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
-        "new-sites": partial(bench_new_sites, given.sites, rounds),
+        "sync": partial(bench_sync, given.sites, rounds),
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
