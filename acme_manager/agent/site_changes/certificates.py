@@ -13,7 +13,7 @@ from acme_manager.agent.config.services import derive_service_name
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, ManagedCertificate
-from acme_manager.agent.site_changes.origins import PLACEHOLDER_FILE_NAMES, is_private_certificate, looks_purchased
+from acme_manager.agent.site_changes.origins import is_private_certificate, looks_purchased
 from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
@@ -23,6 +23,7 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
+from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
 
 _WEB_SERVICE_NAMES = WEB_SERVER_PROGRAMS | {"apache"}
 

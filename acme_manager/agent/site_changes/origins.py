@@ -1,4 +1,4 @@
-"""Tells from a certificate whether it is a placeholder, purchased, or from a private CA."""
+"""Tells from a certificate whether it is purchased, or from a private CA."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from acme_manager.domain.certificates.client_validation import TrustStore, is_se
 from acme_manager.domain.certificates.keys import find_x509_extension
 from acme_manager.domain.health.reasons import MAX_USUAL_ACME_LIFETIME_SECONDS
 
-PLACEHOLDER_FILE_NAMES = frozenset({"ssl-cert-snakeoil.pem", "localhost.crt"})  # from Debian's and Red Hat's packages
 # The CA/Browser Forum's policies for extended, organization and individual validation.
 _IDENTITY_VALIDATION_POLICIES = frozenset({"2.23.140.1.1", "2.23.140.1.2.2", "2.23.140.1.2.3"})
 

@@ -27,6 +27,7 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS
+from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
 from acme_manager.domain.hosts.verification import (
     CertificateProperties,
     find_closest_managed_certificate,
@@ -121,6 +122,11 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     def is_reported_once(self) -> bool:
         """Whether this is an uploaded file or a CT log entry, neither of which shows that a service uses it."""
         return self.is_from_ct_log or (self.by == _FILES_SOURCE and not self.served)
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether the file is the self-signed certificate that a distribution's package has created."""
+        return self.file.rpartition("/")[2] in PLACEHOLDER_FILE_NAMES
 
     @property
     def subject(self) -> str:

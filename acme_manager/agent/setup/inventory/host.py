@@ -19,7 +19,6 @@ from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.web_servers.host_files import is_chain_only
 from acme_manager.agent.site_changes.names import select_valid_names
 from acme_manager.agent.site_changes.origins import (
-    PLACEHOLDER_FILE_NAMES,
     has_trusted_root,
     is_private_certificate,
     is_publicly_logged,
@@ -38,6 +37,7 @@ from acme_manager.domain.certificates.keys import (
 from acme_manager.domain.certificates.names import IdentifierType
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.migration import CurrentCa
+from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 

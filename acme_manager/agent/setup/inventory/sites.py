@@ -14,9 +14,9 @@ from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedC
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import list_running_config_files
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Listener
-from acme_manager.agent.site_changes.origins import PLACEHOLDER_FILE_NAMES
 from acme_manager.agent.web_config.apache import list_mod_md_domains
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
 
 
 @attrs.frozen(kw_only=True)

@@ -144,6 +144,11 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return [observation.place for observation in self.seen if observation.served]
 
     @property
+    def is_left_to_migrate(self) -> bool:
+        """Whether the certificate is unmanaged, or in use although it has a successor. Placeholders don't count."""
+        return self.verdict in _REMAINING_VERDICTS and not any(observation.is_placeholder for observation in self.seen)
+
+    @property
     def assigned_owner(self) -> str:
         """The owner that an administrator has chosen; empty if there is none."""
         return max(observation.assigned_owner for observation in self.seen)
@@ -390,12 +395,12 @@ class DiscoveryInventory:
         return await self.filter_by_access(access, self._rows)
 
     async def count_remaining(self, access: CertificateAccessFilter) -> Counter[DiscoveredCertificateStatus]:
-        """Return the numbers of visible certificates that are unmanaged, or in use although they have a successor."""
+        """Return the numbers of visible certificates that are left to migrate, by status."""
         await self.classify_changed_certificates()
         cache = self._remaining_counts
         key = (access, self.deps.state.teams.change_count)
         if key not in cache:
-            rows = [row async for row in CooperativeIterator(self._rows) if row.verdict in _REMAINING_VERDICTS]
+            rows = [row async for row in CooperativeIterator(self._rows) if row.is_left_to_migrate]
             visible = await self.filter_by_access(access, rows) if rows else ()
             if len(cache) >= _MAX_CACHED_VIEWERS:
                 cache.clear()

@@ -7,10 +7,11 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, OldClientCertificate
 from acme_manager.server.services.features.discovery.old_clients import mark_old_client_certificates
 from tests.unit.domain.discovery.samples import make_certificate
-from tests.unit.server.services.features.discovery.reports import build_report
+from tests.unit.server.services.features.discovery.reports import build_report, pem
 from tests.unit.server.services.harness import MovableClock, open_harness
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 
@@ -51,6 +52,18 @@ async def test_renewals_of_the_old_client_are_replaced_and_other_certificates_st
         served = make_certificate(NAME, NAME, by="E7", serial=2)
         await inventory.record_submission("", build_report("nmap", (served, "10.0.0.1:443")))
         assert await inventory.count_remaining(ALL_CERTIFICATES) == {"unknown": 2}
+
+
+async def test_placeholder_is_listed_but_not_left_to_migrate() -> None:
+    files = {"web1": "web1:/etc/ssl/certs/ssl-cert-snakeoil.pem", NAME: "web1:/etc/ssl/www.pem"}
+    found = [
+        DiscoveryReportItem(certificate=pem(make_certificate(name, name)), file=file) for name, file in files.items()
+    ]
+    async with open_harness(clock=MovableClock()) as harness:
+        inventory = harness.services.features.discovery
+        await inventory.record_submission("", DiscoveryReport(by="agent on web1", found=tuple(found)))
+        assert len(await inventory.list_visible_certificates(ALL_CERTIFICATES)) == 2
+        assert await inventory.count_remaining(ALL_CERTIFICATES) == {"unknown": 1}
 
 
 @pytest.mark.parametrize(("owner", "name"), [("eve", NAME), (MANAGED.owner, "pay.example.com")])
