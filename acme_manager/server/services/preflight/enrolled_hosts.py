@@ -71,11 +71,13 @@ def _build_host_result(matches: Mapping[str, AnsweringHost], *, lacks_route: boo
     else:
         detail = f"the enrolled host {host_name} answers for {names}"
     if lacks_route:
-        detail += ", but does not forward HTTP-01 challenges yet"
+        detail += ", but HTTP-01 challenges don't reach this server yet"
     if host.report.sites is None:
         preparation = "upgrade the agent if it is outdated, add the names to a site, and then run"
     elif not all(sites):
         preparation = "add the names to a site, and then run"
+    elif lacks_route and not all(match.has_address for match in matches.values()):
+        preparation = "check that DNS points to that host, and run"
     else:
         preparation = "run"
     # Without arguments, `sync` skips the sites that a person has left out, or has given another certificate.

@@ -42,6 +42,7 @@ async def test_site_without_a_route_gets_the_command_instead_of_the_general_advi
     assert list(findings) == ["host"]
     assert (findings["host"]["ok"], findings["host"]["host"]) == (False, "alice/web1")
     assert findings["host"]["command"] == SYNC_COMMAND
+    assert "check that DNS points to that host" in findings["host"]["remedy"]
     assert list(await check(host, NAME, san=STRANGER)) == ["host", "http-01"]
     host.report([SHOP, build_new_site(NAME, status=SiteStatus.LEFT_OUT)])
     assert (await check(host, NAME))["host"]["command"] == f"{SYNC_COMMAND} {NAME}"
