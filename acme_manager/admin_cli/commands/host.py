@@ -16,6 +16,7 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import host_migration
 from acme_manager.admin_cli.commands.certificates.certificate import print_deployments
 from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
+from acme_manager.admin_cli.commands.host_sites import print_sites
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
     confirmation_options,
@@ -184,7 +185,7 @@ def _print_tokens_without_host(session: Session, words: Iterable[str], owner: st
 @_host_argument
 @click.pass_obj
 def show_host(session: Session, name: str, owner: str | None) -> None:
-    """Show a host, the certificates that it serves, and how to fix its problems."""
+    """Show a host, its sites, the certificates that it serves, and how to fix its problems."""
     host = _find_host(session.client, name, owner)
     if session.json:
         print_json(host)
@@ -204,6 +205,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
         ]
     )
     print_deployments("Certificate", host["deployments"], lambda deployment: format_id(deployment["certificate"]["id"]))
+    print_sites(host)
     print_section(
         "Unmanaged certificates",
         host["unmanaged_certificates"],

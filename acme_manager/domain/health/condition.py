@@ -221,6 +221,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts_with_untrusted: Sequence[str] = ()  # the outdated hosts whose version has a chain that clients reject
     hosts_with_leaked_key: Sequence[str] = ()  # the outdated hosts whose version has a compromised key
     hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
+    hosts_with_uncovered_names: Sequence[str] = ()  # the hosts that serve the certificate for a name that it lacks
+    uncovered_names: Sequence[str] = ()  # such names on the first of these hosts
     hosts_with_removed_names: Sequence[str] = ()  # the hosts with a site whose name the certificate no longer has
     removed_names: Sequence[str] = ()  # the names of such sites on the first of these hosts
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor

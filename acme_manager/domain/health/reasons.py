@@ -26,7 +26,11 @@ from acme_manager.domain.health.condition import (
 from acme_manager.domain.health.condition_rules import describe_expiry
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS, get_condition_label
 from acme_manager.domain.health.health import HealthReason
-from acme_manager.domain.health.status_labels import KEY_EXPOSED_ON_HOST_LABEL, UNTRUSTED_ON_HOST_LABEL
+from acme_manager.domain.health.status_labels import (
+    KEY_EXPOSED_ON_HOST_LABEL,
+    NAME_NOT_COVERED_LABEL,
+    UNTRUSTED_ON_HOST_LABEL,
+)
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
@@ -48,6 +52,7 @@ class ReasonCode(enum.StrEnum):
     RENEWAL_BLOCKED = "renewal_blocked"
     HOST_NOT_UPDATED = "host_not_updated"
     CHAIN_NOT_SERVED = "chain_not_served"
+    NAME_NOT_COVERED = "name_not_covered"
     COPY_OUTDATED = "copy_outdated"
     DANE_MISMATCH = "dane_mismatch"
     EXPIRING = "expiring"
@@ -61,6 +66,7 @@ REASON_LABELS: Mapping[str, str] = {
     ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
     ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
     ReasonCode.CHAIN_NOT_SERVED.value: "Chain not served",
+    ReasonCode.NAME_NOT_COVERED.value: NAME_NOT_COVERED_LABEL,
     ReasonCode.COPY_OUTDATED.value: CopyState.OUTDATED.value,
     ReasonCode.DANE_MISMATCH.value: "DANE mismatch",
     ReasonCode.EXPIRING.value: "Expires soon",
@@ -130,6 +136,8 @@ def list_certificate_reasons(
         reasons.append(reason)
     if inputs.hosts_without_chain:
         reasons.append(_build_missing_chain_reason(inputs.hosts_without_chain))
+    if inputs.hosts_with_uncovered_names:
+        reasons.append(_build_uncovered_names_reason(inputs.hosts_with_uncovered_names, inputs.uncovered_names))
     if inputs.downloads:
         reminded = (download for download in inputs.downloads if download.reminded_since)
         worst_first = sorted(reminded, key=lambda download: list(CopyState).index(download.state))
@@ -164,6 +172,20 @@ def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
         message=f"The certificate is served without its intermediate CA certificate by {names}.",
         steps=get_runbook_entry("missing chain").steps,
         runbook_key="missing chain",
+        is_outage=True,
+        host=hosts[0],
+    )
+
+
+def _build_uncovered_names_reason(hosts: Sequence[str], names: Sequence[str]) -> HealthReason:
+    return HealthReason(
+        code=ReasonCode.NAME_NOT_COVERED,
+        message=(
+            f"The certificate does not cover {format_truncated_name_list(names)}, so a site on "
+            f"{format_truncated_name_list(hosts, len(hosts))} has a hostname mismatch."
+        ),
+        steps=get_runbook_entry("uncovered names").steps,
+        runbook_key="uncovered names",
         is_outage=True,
         host=hosts[0],
     )

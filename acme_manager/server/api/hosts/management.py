@@ -16,6 +16,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.targets.model import TargetGroup
@@ -62,6 +63,7 @@ from acme_manager.server.http_server.responses.paging import NestedPageQuery, Pa
 from acme_manager.server.services.access.install_commands import OpenInstallCommand
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.queries import HostQuery
+from acme_manager.server.services.hosts.status.sites import HostSite
 from acme_manager.server.services.hosts.status.summary import describe_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
@@ -77,6 +79,27 @@ class HostCrlResponse(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: str
     expiring: bool
     expired: bool
+
+
+class HostSiteResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A site of the host's nginx, Apache or HAProxy.
+
+    - `status`: `current`, `new`, `names_changed`, `other_files`, `removed`, `left_out` or `own_certificate`. A newer
+      agent may report other values.
+    - `certificate`: the managed certificate of the site, if the host has installed one.
+    - `sync_action`: what `acme-manager-client sync` would do, such as adding `added_names`; empty if nothing.
+    - `uncovered_names`: the names that get the certificate, although the certificate does not cover them.
+    """
+
+    web_server: str
+    names: tuple[str, ...]
+    status: str
+    display_status: DisplayStatusResponse
+    certificate: CertificateReference | None
+    sync_action: str
+    added_names: tuple[str, ...]
+    dropped_names: tuple[str, ...]
+    uncovered_names: tuple[str, ...]
 
 
 class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +120,11 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
     - `old_client_hint`: how to stop another ACME client that still renews a replaced certificate; otherwise empty.
+    - `sites`: the most urgent first; null if the agent has not reported its sites. A token that sees only some
+      certificates gets only their sites.
+    - `site_count`: the number of all sites, even if `nested_limit` or the report's size has shortened the list.
+    - `sync_command`: the command that updates the certificates of the sites, and `sync_hint` says when to run it. Both
+      are empty if `sites` is null.
     """
 
     owner: str
@@ -124,6 +152,10 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     manual_steps: list[str]
     old_client_hint: str
     crls: list[HostCrlResponse]
+    sync_hint: str
+    sync_command: str
+    site_count: int
+    sites: list[HostSiteResponse] | None
     shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -489,7 +521,22 @@ async def show_enrollment_progress() -> Response:
     )
 
 
-def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: int | None = None) -> HostResponse:
+def _convert_site(site: HostSite) -> HostSiteResponse:
+    reported = site.reported
+    return HostSiteResponse(
+        web_server=reported.web_server,
+        names=reported.names,
+        status=reported.status,
+        display_status=build_display_status(site.status),
+        certificate=build_certificate_reference(site.certificate.id) if site.certificate else None,
+        sync_action=site.sync_action,
+        added_names=reported.added_names,
+        dropped_names=reported.dropped_names,
+        uncovered_names=reported.uncovered_names,
+    )
+
+
+def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int | None = None) -> HostResponse:
     sync = find_host_permission(host.owner, host.name)
     return HostResponse(
         owner=host.owner,
@@ -513,11 +560,15 @@ def _convert_host(host: HostStatus, newest_agent_version: str, max_deployments: 
         sync_obstacle=sync.obstacle if sync else "",
         deployment_count=len(host.certificates),
         deployments=[
-            build_deployment_response(host.name, deployment) for deployment in host.certificates[:max_deployments]
+            build_deployment_response(host.name, deployment) for deployment in host.certificates[:nested_limit]
         ],
         unmanaged_certificates=list(host.foreign),
         manual_steps=list(host.undone),
         old_client_hint=host.old_client_hint,
+        sync_hint=host.sync_hint,
+        sync_command="" if host.sites is None else SYNC_COMMAND,
+        site_count=len(host.sites or ()) + host.omitted_sites,
+        sites=None if host.sites is None else [_convert_site(site) for site in host.sites[:nested_limit]],
         crls=[
             HostCrlResponse(
                 issuer=crl.issuer, expires_at=format_rfc3339(crl.expires_at), expiring=crl.expiring, expired=crl.expired

@@ -51,7 +51,11 @@ class NestedPageQuery(PageQuery, frozen=True, kw_only=True):
 
     nested_limit: Annotated[
         int,
-        Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Maximum `locations` or `deployments` per entry; 0 means all"),
+        Meta(
+            ge=0,
+            le=MAX_INTEGER_PARAMETER,
+            description="Maximum `locations`, `deployments` or `sites` per entry; 0 means all",
+        ),
     ] = 0
 
 

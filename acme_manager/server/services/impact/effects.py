@@ -141,7 +141,8 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
             **_LOST_VERSION,
             _DELETE: Outage(
                 "The agent keeps the installed files, and requests no new certificate. Once no service uses the files, "
-                "run `acme-manager-client delete NAME --remove-entry` on the host.",
+                "run `acme-manager-client delete NAME --remove-entry` on the host. For a site that you have removed, "
+                "run `sudo acme-manager-client sync` instead.",
                 recovery="The agent will request a new certificate while its token is valid.",
             ),
             ImpactAction.TRANSFER: Outage(

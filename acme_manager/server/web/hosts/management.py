@@ -36,6 +36,7 @@ from acme_manager.domain.hosts.service_snippets import (
     build_agent_config_entry,
     get_entry_file_stem,
 )
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch
@@ -164,6 +165,7 @@ async def show_host_page() -> Response:
         host,
         row=build_host_row(viewer, host, newest_agent_version),
         sync_card=await build_sync_permission_card(viewer, host.owner, host.name),
+        sync_command=SYNC_COMMAND,
         page=await paginate(host.certificates, attrgetter("sort_key")),
     )
 

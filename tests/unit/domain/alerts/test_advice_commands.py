@@ -51,7 +51,7 @@ COMMAND_OR_PAGE = re.compile(r"`(acme-manager|systemctl|journalctl|vault )|[Tt]h
 
 
 def is_accepted(command: str) -> bool:
-    program, *arguments = (PLACEHOLDER_VALUES.get(word, word) for word in shlex.split(command))
+    program, *arguments = (PLACEHOLDER_VALUES.get(word, word) for word in shlex.split(command.removeprefix("sudo ")))
     try:
         if program == "acme-manager":
             parse_without_running(arguments)

@@ -79,6 +79,7 @@ TESTED_ELSEWHERE = {
         "host secret superseded",
         "refused agents",
     ],
+    "unit/server/web/hosts/test_host_sites.py": ["uncovered names"],
     "unit/server/services/monitoring/alerts/test_alerts.py": ["operation paused"],
     "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed", "broken web server"],
     "unit/server/services/monitoring/catalogue/test_catalogue.py": ["no_issuer", "held"],

@@ -24,6 +24,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
     has_leaked_version: bool = False  # the same for an earlier version whose key is compromised
     lacks_chain: bool = False  # serves the certificate without its intermediate
+    uncovered_names: tuple[str, ...] = ()  # see `HostReportRegistry.list_uncovered_names`
     removed_names: tuple[str, ...] = ()  # the host's sites whose names the certificate no longer has
     predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
@@ -48,6 +49,7 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
         "untrusted": deployment.has_untrusted_version,
         "leaked": deployment.has_leaked_version,
         "no chain": deployment.lacks_chain,
+        "uncovered names": bool(deployment.uncovered_names),
         "removed names": bool(deployment.removed_names),
         "never delivered": deployment.is_never_delivered,
     }
@@ -120,6 +122,17 @@ class DeploymentTotals:
     def hosts_without_chain(self) -> Sequence[str]:
         """The sorted names of the hosts that serve the certificate without its intermediate."""
         return self._by_problem.sort_keys.get("no chain", ())
+
+    @property
+    def hosts_with_uncovered_names(self) -> Sequence[str]:
+        """The sorted names of the hosts that serve the certificate for a name that the certificate does not cover."""
+        return self._by_problem.sort_keys.get("uncovered names", ())
+
+    @property
+    def uncovered_names(self) -> Sequence[str]:
+        """The uncovered names that the first of `hosts_with_uncovered_names` reports."""
+        deployments = self._by_problem.get("uncovered names")
+        return deployments[0].uncovered_names if deployments else ()
 
     @property
     def hosts_with_removed_names(self) -> Sequence[str]:

@@ -44,6 +44,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     validate_host_report,
 )
+from acme_manager.domain.hosts.sites import ReportedSite
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevocationLookup
@@ -105,6 +106,7 @@ class HostReportRegistry:
         self.collection = collections.open(HOST_REPORTS)
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
+        self._sites_with_uncovered_names: dict[str, list[ReportedSite]] = {}  # by report key
         self._capacity = ReportCapacity()
         self.machines = MachineIndex(self._reports)
         self._offline = set[str]()
@@ -412,6 +414,7 @@ class HostReportRegistry:
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
             has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
             lacks_chain=installed.lacks_chain,
+            uncovered_names=self.list_uncovered_names(host, installed, certificate),
             removed_names=tuple(failed_probe.removed_names) if failed_probe else (),
             predecessor_expiry=installed.expiry_in_use if status.is_outdated else None,
         )
@@ -468,6 +471,25 @@ class HostReportRegistry:
             if self.deployment_state(host, installed, other) is HostDeploymentStatus.CURRENT:
                 served_names.update(collect_certificate_names(other.domain, other.san))
         return bool(served_names) and all(is_name_covered(served_names, name) for name in names)
+
+    def list_uncovered_names(
+        self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
+    ) -> tuple[str, ...]:
+        """Return the names that get a certificate from an online host's sites, although it does not cover them.
+
+        The deployment's own status accounts for the names of a failed verification, and for the names that only await
+        the installation of the current version.
+        """
+        sites = self._sites_with_uncovered_names.get(host.key)
+        if sites is None or self.is_offline(host, (installed,)):
+            return ()
+        certificate_id = installed.id_without_owner
+        reported = {name for site in sites if site.certificate == certificate_id for name in site.uncovered_names}
+        if not reported:
+            return ()
+        reported.difference_update(installed.served.failing_sites if installed.served else ())
+        covered = collect_certificate_names(certificate.domain, certificate.san)
+        return tuple(sorted(name for name in reported if not is_name_covered(covered, name)))
 
     def has_unconfirmed_deployment(self, certificate: Certificate) -> bool:
         """Return whether any host that reports a certificate is not confirmed to have and serve it."""
@@ -665,6 +687,7 @@ class HostReportRegistry:
     def _remove_from_indexes(self, key: str, host: HostReport) -> None:
         self._clear_offline_state(host)
         self._redelivery_requested.discard(key)
+        self._sites_with_uncovered_names.pop(key, None)
         self._capacity.remove(host)
         self.machines.remove(host)
         for installed in host.report.certificates:
@@ -683,6 +706,9 @@ class HostReportRegistry:
         self._update_offline_state(host)
         if host.redeliver:
             self._redelivery_requested.add(key)
+        faulty_sites = [site for site in host.report.sites or () if site.uncovered_names]
+        if faulty_sites:
+            self._sites_with_uncovered_names[key] = faulty_sites
         self._capacity.add(host)
         self.machines.add(host)
         for installed in host.report.certificates:

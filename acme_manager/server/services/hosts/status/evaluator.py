@@ -27,12 +27,14 @@ from acme_manager.domain.health.status_labels import (
     EXPIRED_ON_HOST_LABEL,
     HOST_USE_LABELS,
     KEY_EXPOSED_ON_HOST_LABEL,
+    NAME_NOT_COVERED_LABEL,
     REVOKED_ON_HOST_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
+from acme_manager.domain.hosts.sites import sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import punctuate
@@ -42,6 +44,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
 from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
+from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
@@ -70,6 +73,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     untrusted: bool = False  # the host has a version whose chain clients reject
     has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
     services: Sequence[HostDeployment] = ()  # the state of each service, if several services use the certificate
+    uncovered_names: Sequence[str] = ()  # that get the certificate from a site, although it does not cover them
 
     @property
     def service_name(self) -> str:
@@ -101,6 +105,8 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
             return UNTRUSTED_ON_HOST_LABEL
         if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
             return "Chain not served"
+        if self.uncovered_names and self.use in _SETTLED_STATES and not self.revoked:
+            return NAME_NOT_COVERED_LABEL
         return REVOKED_ON_HOST_LABEL if self.revoked else HOST_USE_LABELS[self.display_state]
 
     @property
@@ -181,6 +187,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     runs_as_service: bool = False
     cloned_token_id: str = ""  # the token for a single host with which another machine reports too
     refusal: Refusal | None = None  # why the server does not accept the agent's token
+    sites: Sequence[HostSite] | None = None  # the most urgent first; None if the agent has not reported its sites
+    omitted_sites: int = 0
 
     @property
     def alert_key(self) -> str:
@@ -203,6 +211,22 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             f"The replaced certificates are still renewed by {format_truncated_name_list(clients)}. Once nothing needs "
             f"the old files or hooks, run `{STOP_OLD_CLIENT_COMMAND}` on the host."
         )
+
+    @property
+    def sync_hint(self) -> str:
+        """The sentence that introduces the `sync` command; empty if the agent has not reported its sites."""
+        if self.sites is None:
+            return ""
+        count = sum(site.reported.needs_sync for site in self.sites)
+        if not count:
+            return "After you add, change or remove a site, run this command on the host."
+        sites = "1 site" if count == 1 else f"{count} sites"
+        return f"To update the certificates of {sites}, run this command on the host."
+
+    @property
+    def deployments_with_uncovered_names(self) -> Sequence[HostDeployment]:
+        """The managed certificates that a site serves for a name that they don't cover."""
+        return [deployment for deployment in self.certificates if deployment.uncovered_names]
 
     @property
     def problem_deployments(self) -> Sequence[HostDeployment]:
@@ -267,6 +291,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
                 self.unreported,
                 self.problem_deployments,
                 self.deployments_without_chain,
+                self.deployments_with_uncovered_names,
                 self.deleted,
                 self.doubled,
                 self.cloned_token_id,
@@ -297,6 +322,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self.get_runbook_steps("host CRL")
         other_problems = (
             ("missing chain", self.deployments_without_chain),
+            ("uncovered names", self.deployments_with_uncovered_names),
             ("broken web server", self.has_broken_web_server),
             ("undone", self.undone),
             ("twice", self.doubled),
@@ -341,7 +367,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def severity(self) -> Severity:
         """The host's severity. Of an offline host's certificates, only the failed verifications count."""
-        if self.serves_expired_unmanaged or any(crl.expired for crl in self.crls):
+        has_expired_crl = any(crl.expired for crl in self.crls)
+        if self.serves_expired_unmanaged or has_expired_crl or self.deployments_with_uncovered_names:
             return Severity.BAD
         deployments = self.failed_verifications if self.silent else self.certificates
         severities = {deployment.severity for deployment in deployments}
@@ -457,6 +484,8 @@ class HostEvaluator:
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
+            sites=_list_sites(host, certificates, is_restricted=is_restricted),
+            omitted_sites=0 if is_restricted else host.report.omitted_sites,
         )
 
     def _select_unreported(self, host: HostReport, deployments: Sequence[HostDeployment]) -> Sequence[HostDeployment]:
@@ -497,9 +526,17 @@ class HostEvaluator:
 
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         """Return the deployment state of a certificate that a host has reported, with the states of its services."""
-        deployment = self._evaluate_entry(host, installed)
+        deployment = self._add_uncovered_names(host, self._evaluate_entry(host, installed))
         services = [self._evaluate_entry(host, entry) for entry in split_by_service(installed)]
         return replace(deployment, services=services) if services else deployment
+
+    def _add_uncovered_names(self, host: HostReport, deployment: HostDeployment) -> HostDeployment:
+        certificate = self.state.certificates.get(deployment.id.key) if host.report.sites else None
+        names = self.reports.list_uncovered_names(host, deployment.installed, certificate) if certificate else ()
+        if not names:
+            return deployment
+        severity = Severity.BAD if deployment.use in _SETTLED_STATES else deployment.severity
+        return replace(deployment, uncovered_names=names, severity=severity)
 
     def _evaluate_entry(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         key = installed.build_certificate_key(host.owner)
@@ -584,6 +621,26 @@ class HostEvaluator:
         )
 
 
+def _list_sites(
+    host: HostReport, deployments: Sequence[HostDeployment], *, is_restricted: bool
+) -> list[HostSite] | None:
+    """Return a host's sites, if known. A restricted viewer sees only the sites of the visible `deployments`."""
+    if host.report.sites is None:
+        return None
+    deployments_by_id = {deployment.installed.id_without_owner: deployment for deployment in deployments}
+    sites = []
+    for reported in sort_sites_by_urgency(host.report.sites):
+        deployment = deployments_by_id.get(reported.certificate)
+        if deployment is not None:
+            exists = deployment.use not in {HostDeploymentStatus.GONE, HostDeploymentStatus.DELETED}
+            certificate = HostSiteCertificate(id=deployment.id, title=deployment.title, exists=exists)
+            uncovered = tuple(name for name in reported.uncovered_names if name in deployment.uncovered_names)
+            sites.append(HostSite(reported=reported, certificate=certificate, uncovered_names=uncovered))
+        elif not is_restricted:
+            sites.append(HostSite(reported=reported))
+    return sites
+
+
 def split_by_service(installed: InstalledCertificate) -> Sequence[InstalledCertificate]:
     """Return an entry for each of several services, as if only that service used the certificate."""
     if len(installed.services) <= 1:
@@ -645,4 +702,5 @@ _EXPIRED_UNMANAGED_ADVICE = (
 _MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}
+_SETTLED_STATES = {HostDeploymentStatus.CURRENT, HostDeploymentStatus.INSTALLED, HostDeploymentStatus.UNSEEN}
 _MISSING_CERTIFICATE_STATES = {HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.DELETED, HostDeploymentStatus.GONE}

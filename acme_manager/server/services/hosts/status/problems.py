@@ -19,6 +19,7 @@ class HostProblemKind(enum.IntEnum):
 
     OUTDATED = enum.auto()
     MISSING_CHAIN = enum.auto()
+    UNCOVERED_NAMES = enum.auto()
     DELETED = enum.auto()
     REFUSED = enum.auto()
     OFFLINE = enum.auto()
@@ -69,8 +70,18 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
             certificate_key=key,
             outages=(f"{key} missing chain",),
         )
+    yield from _iter_uncovered_name_problems(host)
     if not host.silent or host.failed_verifications:
         yield from _iter_reported_problems(host)
+
+
+def _iter_uncovered_name_problems(host: HostStatus) -> Iterator[HostFacts]:
+    deployments = host.deployments_with_uncovered_names
+    keys = tuple(deployment.id.key for deployment in deployments)
+    for deployment in deployments:
+        key = deployment.id.key
+        outages = tuple(f"{key} does not cover {name}" for name in deployment.uncovered_names)
+        yield HostFacts(host, HostProblemKind.UNCOVERED_NAMES, keys, certificate_key=key, outages=outages)
 
 
 def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import HEALTHY, NOT_VERIFIED
 from acme_manager.domain.health.status import Status, describe_health
-from acme_manager.domain.health.status_labels import HOST_USE_LABELS
+from acme_manager.domain.health.status_labels import HOST_USE_LABELS, NAME_NOT_COVERED_LABEL
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 
@@ -56,6 +56,8 @@ def _iter_problems(host: HostStatus) -> Iterator[Status]:
 
 
 def _iter_agent_problems(host: HostStatus) -> Iterator[Status]:
+    if host.deployments_with_uncovered_names:
+        yield Status(Severity.BAD, NAME_NOT_COVERED_LABEL)
     if host.undone:
         yield Status(Severity.WARN, "Won't survive a restart" if host.has_broken_web_server else "Manual step needed")
     if host.doubled:

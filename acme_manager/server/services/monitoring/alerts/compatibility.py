@@ -34,6 +34,7 @@ _KINDS_FROM_LEAST_TO_WORST = (
 
 _SEPARATELY_NOTIFIED_KINDS = frozenset(
     {
+        HostProblemKind.UNCOVERED_NAMES,
         HostProblemKind.DELETED,
         HostProblemKind.DUPLICATED,
         HostProblemKind.CLONED,
@@ -85,7 +86,7 @@ def _get_problem_kind(condition: CertificateCondition) -> str:
 def build_host_problem_key(facts: HostFacts) -> str:
     """Return the key of a host's problem."""
     detail = " ".join(facts.details)
-    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
+    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN, HostProblemKind.UNCOVERED_NAMES}:
         detail = facts.certificate_key
     elif facts.kind is HostProblemKind.DUPLICATED:
         detail = facts.host.alert_key
@@ -125,7 +126,7 @@ def list_notification_parts(problem: Problem) -> Sequence[str]:
     facts = problem.facts
     if not isinstance(facts, HostFacts):
         return [problem.key]
-    if facts.kind is HostProblemKind.OUTDATED:
+    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.UNCOVERED_NAMES}:
         return [facts.certificate_key]
     if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
         return [step.subject for step in facts.host.manual_steps[: len(facts.details)]]

@@ -329,6 +329,8 @@ class CatalogueRowCache:
             hosts_with_leaked_key=deployments.hosts_with_leaked_key if has_outdated_hosts else (),
             hosts_with_untrusted=deployments.hosts_with_untrusted if has_outdated_hosts else (),
             hosts_without_chain=deployments.hosts_without_chain,
+            hosts_with_uncovered_names=deployments.hosts_with_uncovered_names,
+            uncovered_names=deployments.uncovered_names,
             hosts_with_removed_names=deployments.hosts_with_removed_names,
             removed_names=deployments.removed_names,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),

@@ -43,6 +43,7 @@ _ENDPOINT_SYMPTOMS = {
     ConditionCode.KEY_DISCLOSED: {EndpointProblemCode.KEY_COMPROMISED},
 }
 _OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
+_NAME_MISMATCH_SYMPTOMS = frozenset({EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED})
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 _STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED})
 _REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
@@ -60,6 +61,7 @@ class DeploymentCauses:
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
         self._faulty_hosts = defaultdict[str, list[tuple[str, InstalledCertificate]]](list)  # by certificate key
+        self._uncovered_names: dict[tuple[str, str], str] = {}  # by certificate key and name
         self._deletions: dict[str, str] = {}  # by certificate key
         self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
@@ -71,6 +73,9 @@ class DeploymentCauses:
             self._certificates[facts.id.key] = (problem.key, facts)
         elif isinstance(facts, DownloadStatus):
             self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
+        elif isinstance(facts, HostFacts) and facts.kind is HostProblemKind.UNCOVERED_NAMES:
+            for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
+                self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
         elif isinstance(facts, HostFacts):
             self._add_host_problem(problem, facts)
 
@@ -122,6 +127,13 @@ class DeploymentCauses:
         if len(versions) != 1:
             return ""
         certificate_key, serial = versions.pop()
+        mismatch = self._uncovered_names.get((certificate_key, status.endpoint.requested_name))
+        if mismatch and code in _NAME_MISMATCH_SYMPTOMS:
+            return mismatch
+        return self._find_version_cause(code, status, certificate_key, serial)
+
+    def _find_version_cause(self, code: str, status: EndpointStatus, certificate_key: str, serial: str) -> str:
+        """Return the cause of the problem of an endpoint that serves only this version of a certificate."""
         if certificate_key in self._certificates:
             key, case = self._certificates[certificate_key]
             if _is_same_serial(serial, case.about.serial):

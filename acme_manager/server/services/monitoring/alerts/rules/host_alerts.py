@@ -316,6 +316,19 @@ def _describe_missing_chain(code: str, group: _HostGroup) -> AlertText:
     return text
 
 
+def _describe_uncovered_names(code: str, group: _HostGroup) -> AlertText:
+    deployments = [deployment for host in group.hosts for deployment in host.deployments_with_uncovered_names]
+    names = dict.fromkeys(name for deployment in deployments for name in deployment.uncovered_names)
+    titles = dict.fromkeys(deployment.title for deployment in deployments)
+    return build_runbook_text(
+        code,
+        format_truncated_name_list(names),
+        _format_names(group),
+        reason=f"Clients get a hostname mismatch with {format_truncated_name_list(titles)}.",
+        page=_build_group_url(group, deployments[0].title),
+    )
+
+
 def _get_deleted_deployment(host: HostStatus, details: tuple[str, ...]) -> HostDeployment:
     _, certificate_key = details
     return next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
@@ -410,6 +423,11 @@ _HANDLERS: Mapping[HostProblemKind, _KindHandler] = {
         rate=lambda host, _details: _Rating("missing chain", Severity.BAD, outage_at=host.reported),
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} missing chain",
         describe=_describe_missing_chain,
+    ),
+    HostProblemKind.UNCOVERED_NAMES: _KindHandler(
+        rate=lambda host, _details: _Rating("uncovered names", Severity.BAD, outage_at=host.reported),
+        build_alert_key=lambda group: f"{group.hosts[0].alert_key} uncovered names",
+        describe=_describe_uncovered_names,
     ),
     HostProblemKind.DELETED: _KindHandler(
         rate=_rate_deleted_certificate,

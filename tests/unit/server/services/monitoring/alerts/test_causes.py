@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
+from acme_manager.domain.hosts.sites import ReportedSite
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
@@ -236,6 +237,21 @@ async def test_failing_renewal_explains_an_expiring_endpoint(is_managed: bool, p
         await monitor.add()
         await monitor.run_checks()
         assert list(map(len, await list_subjects(monitor.api))) == problem_counts
+
+
+async def test_uncovered_name_explains_the_mismatch_at_its_endpoint() -> None:
+    async with open_monitor() as monitor:
+        leaf = INTERMEDIATE.issue("other.example.com", start=NOW - DAY, end=NOW + 89 * DAY)
+        serial = f"{leaf.serial_number:x}"
+        publish(monitor.api, "other.example.com", days_left=89, serial=serial)
+        monitor.network.servers["127.0.0.1"] = to_pem(leaf, INTERMEDIATE.certificate, UPPER_INTERMEDIATE.certificate)
+        installed = InstalledCertificate(issuer="test", domain="other.example.com", fingerprint=serial)
+        site = ReportedSite(names=(SHOP,), certificate=installed.id_without_owner, uncovered_names=(SHOP,))
+        sent = AgentHostReport(host="web1", certificates=(installed,), sites=(site,))
+        monitor.api.services.hosts.reports.accept_report("alice", sent)
+        await monitor.add()
+        await monitor.run_checks()
+        assert list(map(len, await list_subjects(monitor.api))) == [2]
 
 
 async def test_expired_certificate_with_a_fixed_cause_waits_only_for_a_near_retry() -> None:
