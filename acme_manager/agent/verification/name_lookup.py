@@ -46,7 +46,7 @@ async def require_names_at_resolved_addresses(host: HostSites, installed: Instal
 async def omit_retired_names(
     observations: Mapping[str, Sequence[ServedCertificateObservation]], installed: InstalledCertificateIndex
 ) -> Mapping[str, Sequence[ServedCertificateObservation]]:
-    """Return the observations, by identity, without the sites whose name has left both its certificate and DNS."""
+    """Return the observations, by identity, without the sites whose name has left both its certificate and the host."""
     names_by_identity = {}
     for identity, observed in observations.items():
         names = list_hostnames_to_probe({observation.name for observation in observed})
@@ -63,21 +63,46 @@ async def omit_retired_names(
 async def find_names_without_visitors(
     names_by_identity: Mapping[str, tuple[Collection[str], Collection[str]]],
 ) -> Mapping[str, Collection[str]]:
-    """Return the uncovered names that have no DNS record. Each certificate has its uncovered and its covered names.
+    """Return the uncovered names that have no DNS record, or that point to another machine.
 
-    The host's resolver is believed only if it has a public address for a covered name: clients in a private network may
-    use another resolver, or a hosts file.
+    Each certificate has its uncovered and its covered names. The covered names show how visitors reach this host.
+    A missing record is believed only if a covered name has a public address: clients in a private network may use
+    another resolver, or a hosts file.
     """
     if not names_by_identity:
         return {}
     all_names = {name for uncovered, covered in names_by_identity.values() for name in (*uncovered, *covered)}
     answers = await _look_up_addresses(list(product(all_names, _FAMILY_BY_IP_VERSION)))
-    missing = {}
+    without_visitors = {}
     for identity, (uncovered, covered) in names_by_identity.items():
         queries = product(covered, _FAMILY_BY_IP_VERSION)
-        if any(ip_address(address).is_global for query in queries for address in answers.get(query, ())):
-            missing[identity] = {name for name in uncovered if answers.get((name, 4)) == answers.get((name, 6)) == ()}
-    return missing
+        own_addresses = {address for query in queries for address in answers.get(query, ())}
+        without_visitors[identity] = {
+            name
+            for name in uncovered
+            if (name, 4) in answers
+            and (name, 6) in answers
+            and _leads_elsewhere({*answers[name, 4], *answers[name, 6]}, own_addresses)
+        }
+    return without_visitors
+
+
+def _leads_elsewhere(addresses: Collection[str], own_addresses: Collection[str]) -> bool:
+    if not addresses:
+        return any(ip_address(address).is_global for address in own_addresses)
+    if all(ip_address(address).is_loopback for address in own_addresses):  # from the hosts file, or no answer
+        return False
+    return not any(address in own_addresses or _is_local(address) for address in addresses)
+
+
+def _is_local(address: str) -> bool:
+    """Return True if this host has an address. Binding a UDP socket sends nothing."""
+    try:
+        with socket.socket(_FAMILY_BY_IP_VERSION[ip_address(address).version], socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True
 
 
 async def _look_up_addresses(queries: Collection[_Query]) -> Mapping[_Query, Collection[str]]:

@@ -106,14 +106,17 @@ async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost)
     ]
 
 
-async def test_name_without_a_dns_record_is_not_reported_as_uncovered(web: WebHost) -> None:
+async def test_name_that_does_not_point_to_the_host_is_not_reported_as_uncovered(web: WebHost) -> None:
     web.write_sites(f"{BOTH} soon.test")
     web.addresses = {("a.test", 4): ["93.184.215.14"], ("soon.test", 4): (), ("soon.test", 6): ()}
     assert await web.report() == [
         site(f"{BOTH} soon.test", "names_changed", certificate="web", added_names=["soon.test"])
     ]
-    web.addresses["soon.test", 4] = ["93.184.215.14"]
-    assert (await web.report())[0]["uncovered_names"] == ["soon.test"]
+    web.addresses["soon.test", 4] = ["198.51.100.7"]
+    assert "uncovered_names" not in (await web.report())[0]
+    for address in ("93.184.215.14", "127.0.0.1"):
+        web.addresses["soon.test", 4] = [address]
+        assert (await web.report())[0]["uncovered_names"] == ["soon.test"]
 
 
 async def test_idle_run_compares_nothing_and_sends_no_report(web: WebHost, monkeypatch: pytest.MonkeyPatch) -> None:
