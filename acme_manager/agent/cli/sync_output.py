@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from textwrap import indent
 
 from acme_manager.agent.setup.challenges.model import RELAY_UPSTREAM
+from acme_manager.agent.setup.migration.proposal import PORT_80_NOTE
 from acme_manager.agent.setup.plan.description import describe_plan
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncPlan, SyncTask, TaskResult, TaskState
@@ -36,7 +37,9 @@ def describe_sync_plan(plan: SyncPlan, host_plans: Iterable[HostPlan]) -> Iterat
         yield from (f"    {note}" for note in task.notes)
         if task.confirmation_reason:
             yield f"    A person has to confirm on the server, because {task.confirmation_reason.rstrip('.')}."
-    if any(task.action is SyncAction.ORDER and task.needs_route for task in plan.tasks):
+    if plan.uses_port_80:
+        yield PORT_80_NOTE
+    elif any(task.action is SyncAction.ORDER and task.needs_route for task in plan.tasks):
         yield f"A site without the challenge route gets a route to the agent's relay at {RELAY_UPSTREAM}."
 
 

@@ -102,6 +102,7 @@ class SyncPlan:
     notices: Sequence[SyncNotice] = ()
     owner: str = ""
     issuer: str = ""
+    uses_port_80: bool = False  # the tasks need the relay there, because no web server listens on that port
 
     @property
     def direct_tasks(self) -> Sequence[SyncTask]:

@@ -43,14 +43,16 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     for review in removals:
         examined = examination.removals.get(review.task.installed.uid) if review.task.installed else None
         review.apply_removal(examined, _list_readers(facts, review.task.identity) if options.may_drop else ())
+    tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
     return SyncPlan(
-        tasks=[review.task for review in reviews if review.task.action is not SyncAction.KEEP],
+        tasks=tasks,
         notices=[
             *(notice for review in reviews for notice in review.notices),
             *describe_unchanged_sites(comparison, options),
         ],
         owner=examination.owner,
         issuer=examination.issuer,
+        uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
 
 

@@ -187,7 +187,7 @@ class SyncSession(ServerSession):
             selection=selection,
             candidate=candidate,
             dropped_names={*task.dropped_names, *task.names}.difference(selection.names),
-            may_use_port_80=True,
+            may_use_port_80=self._plan.uses_port_80,
             is_repeated=key in self.request.results,
         )
         return Binding(
