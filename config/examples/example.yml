@@ -171,6 +171,10 @@ issuer:
     # "ISRG Root X1". Default: none.
     # preferred_chain: ""
 
+    # The CA's profile for certificates that choose none, such as "tlsserver" at Let's Encrypt. Existing certificates
+    # get the profile at their next renewal. Default: the CA chooses.
+    # default_profile: ""
+
     # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited.
     # If a domain has CAA records, they must allow the CA of each fallback issuer.
     # fallback: [sectigo]

@@ -123,6 +123,9 @@ ISSUER = Kind(
         ),
         Field("default", ValueType.BOOLEAN, "Use the issuer for new requests without an issuer. Omitted: unchanged."),
         Field("preferred_chain", ValueType.TEXT, "The common name of a root, if the CA offers several chains."),
+        Field(
+            "default_profile", ValueType.TEXT, "The CA's profile for certificates that choose none, such as tlsserver."
+        ),
         Field("default_days", ValueType.NUMBER, "The default lifetime. 0: the maximum if set, or else the CA decides."),
         Field("max_days", ValueType.NUMBER, "The maximum lifetime. 0: no limit."),
         Field("fallback", ValueType.LIST, "The issuers to use while this CA fails, in order."),

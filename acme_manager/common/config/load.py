@@ -427,6 +427,8 @@ def _check_issuer(name: str, raw: dict[Any, Any], all_issuers: dict[Any, Any]) -
             "remove one of them",
         )
     yield from _check_issuer_type_keys(raw)
+    if raw.get("default_profile") and raw.get("type") == VAULT_PKI:
+        yield ("default_profile",), "is only valid for an ACME CA: to shorten lifetimes, set 'default_days' instead"
     default_days = str(raw.get("default_days"))
     max_days = str(raw.get("max_days"))
     if default_days.isdecimal() and max_days.isdecimal() and int(default_days) > int(max_days) > 0:

@@ -259,6 +259,7 @@ class IssuerConfig:
     ca_bundle: CertificateFile = None  # PEM; trusted for this CA beside the system's roots
     max_orders: Count = 0  # maximum concurrent orders; 0: adapted to the CA
     preferred_chain: str = ""  # common name of the issuer at the top of the preferred chain
+    default_profile: StrippedString = ""  # the CA's profile if a request sets none; empty: the CA's own default
     default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
     max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
     fallback: tuple[str, ...] = ()  # issuers that take over while this one can't issue, in order of preference
@@ -271,6 +272,10 @@ class IssuerConfig:
     )
     is_stored: bool = False  # from storage (config/stored_entries.py), not from the file
     ca_bundle_pem: str = attrs.field(default="", repr=False)  # of a stored issuer, in place of `ca_bundle`
+
+    def choose_profile(self, requested_profile: str) -> str:
+        """Return the profile to order for a certificate with this `profile`. Empty leaves the choice to the CA."""
+        return requested_profile or self.default_profile
 
     @property
     def selects_challenge(self) -> bool:

@@ -28,6 +28,7 @@ _ACME_FIELDS = (
     "dns_challenge",
     "http_challenge",
     "preferred_chain",
+    "default_profile",
 )
 
 
@@ -58,6 +59,7 @@ class IssuerParams:
     description: str = ""
     restricted: bool | None = None
     preferred_chain: str = ""
+    default_profile: str = ""
     default_days: int = 0
     max_days: int = 0
     fallback: tuple[str, ...] = limited_list_field(KIB, 10)
@@ -71,6 +73,7 @@ class IssuerUpdateParams:
     ca_dir_url: str = ""
     dns_challenge: str = ""
     http_challenge: str = ""
+    default_profile: str = ""
     default_days: int = 0
     max_days: int = 0
 
@@ -92,6 +95,7 @@ def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> Issu
         type=params.type or ACME,
         kid=params.kid.strip(),
         hmac=params.hmac.strip(),
+        default_profile=params.default_profile.strip(),
         ca_bundle=_normalize_ca_bundle(params.ca_bundle),
         http_challenge=to_display_challenge_name(params.http_challenge),
         restricted=is_restricted_by_default if params.restricted is None else params.restricted,

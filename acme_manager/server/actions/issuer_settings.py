@@ -28,6 +28,7 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
 
+_METADATA_TIMEOUT_SECONDS = 5.0
 _UNTESTED_HMAC_WARNING = (
     "The new EAB HMAC key can't be tested: the issuer keeps its ACME account, and the CA checks the key only when it "
     "registers an account. To register a new account, enter EAB credentials with a new key ID."
@@ -61,6 +62,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     restricted: bool
     preferred_chain: str
+    default_profile: str
     default_days: int
     max_days: int
     fallback: list[str]
@@ -104,6 +106,7 @@ def get_issuer_settings(name: str) -> IssuerSettingsResponse:
         description=issuer.description,
         restricted=issuer.restricted,
         preferred_chain=issuer.preferred_chain,
+        default_profile=issuer.default_profile,
         default_days=issuer.default_days,
         max_days=issuer.max_days,
         fallback=list(issuer.fallback),
@@ -223,13 +226,26 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
     if health is None:
         error = "The test did not finish, because storage is unavailable or the issuer was changed. Test again."
     else:
-        error = health.error or health.chain_defect
+        error = health.error or health.chain_defect or await _check_default_profile(issuer)
     if not error and issuer.type == ACME:
         steps = [f"Read the ACME directory {issuer.ca_dir_url}", "The CA accepts this server's ACME account"]
     elif not error:
         steps = [f"The private CA is ready to sign with the role {issuer.role}"]
     current_request().failure = error
     return IssuerTestResult(ok=not error, steps=steps, error=error)
+
+
+async def _check_default_profile(issuer: IssuerConfig) -> str:
+    """Return an error if the CA is known not to offer the issuer's default profile; otherwise an empty string."""
+    if not issuer.default_profile:
+        return ""
+    metadata = await current_services().issuers.try_fetch_info(issuer.name, _METADATA_TIMEOUT_SECONDS)
+    if metadata is None or issuer.default_profile in metadata.profiles:
+        return ""
+    advice = "Remove 'default_profile', because this CA has no profiles."
+    if metadata.profiles:
+        advice = f"Set 'default_profile' to one of: {', '.join(sorted(metadata.profiles))}."
+    return f"The CA does not offer the profile '{issuer.default_profile}'. {advice}"
 
 
 async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:

@@ -38,10 +38,11 @@ _SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key not in {"na
 _CLEARED_SETTINGS: dict[str, JsonObject] = {
     "ca-bundle": {"ca_bundle": ""},
     "challenge": {"dns_challenge": "", "http_challenge": ""},
+    "default-profile": {"default_profile": ""},
     "eab": {"kid": ""},
     "fallback": {"fallback": []},
 }
-_RENEWAL_FIELDS = ("ca_dir_url", "dns_challenge", "http_challenge", "default_days", "max_days")
+_RENEWAL_FIELDS = ("ca_dir_url", "dns_challenge", "http_challenge", "default_profile", "default_days", "max_days")
 _FILE = click.Path(readable=False)
 _DAYS = click.IntRange(min=0)
 _issuer_argument = click.argument("name", metavar="ISSUER")
@@ -56,6 +57,11 @@ _setting_options = combine_options(
     click.option("--description", metavar="TEXT", help="Shown to users who choose an issuer."),
     click.option("--restricted/--no-restricted", default=None, help="Require explicit permission to use the issuer."),
     click.option("--preferred-chain", metavar="ROOT", help="A root's common name, if the CA offers several chains."),
+    click.option(
+        "--default-profile",
+        metavar="PROFILE",
+        help="The CA's profile for certificates that choose none, such as tlsserver.",
+    ),
     click.option(
         "--default-days",
         type=_DAYS,
@@ -128,6 +134,7 @@ def _print_existing_root_steps(session: Session, name: str, purpose: str) -> Non
     examples="""
     acme-manager issuer update public --ca letsencrypt
     acme-manager issuer update letsencrypt --fallback zerossl
+    acme-manager issuer update letsencrypt --default-profile tlsserver
     """,
 )
 @_issuer_argument
@@ -142,14 +149,14 @@ def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_tes
     test, the previous settings stay. On a terminal, a change that puts renewals at risk needs confirmation.
     """
     current = _ISSUERS.fetch_editable(session, name)
-    body = {field: current[field] for field in _SETTING_FIELDS}
+    body = {field: current[field] for field in _SETTING_FIELDS if field in current}  # older servers lack some
     for setting in clear:
         body |= _CLEARED_SETTINGS[setting]
     if options["dns_challenge"] or options["http_challenge"]:
         body |= _CLEARED_SETTINGS["challenge"]
     body |= _read_settings(session, options)
     new_secrets = ["a new HMAC key"] if options["kid"] or options["eab_hmac_file"] else []
-    update = {field: body[field] for field in _RENEWAL_FIELDS}
+    update = {field: body[field] for field in _RENEWAL_FIELDS if field in body}
     impacts = []
     if describe_changes(current, update):
         impacts = request_impacts(session, session.admin_client, "update", issuer_updates=[{"id": name, **update}])

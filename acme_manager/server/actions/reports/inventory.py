@@ -61,7 +61,7 @@ def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[C
         ),
         CertificateCountGroup(title="Lifetime", filter="lifetime", counts=inventory.lifetimes, labels=_LIFETIME_LABELS),
         CertificateCountGroup(
-            title="Profile", filter="profile", counts=inventory.profiles, empty_label="Default of the CA"
+            title="Profile", filter="profile", counts=inventory.profiles, empty_label="Default of the issuer"
         ),
         CertificateCountGroup(
             title="Challenge",

@@ -142,7 +142,7 @@ class CertificateSearchQuery(PageQuery, frozen=True, kw_only=True):
     expires_before: Annotated[str, Meta(description="Only certificates that expire up to this time (RFC 3339)")] = ""
     weakness: Annotated[str, describe_choices("Only certificates with this weakness", WEAKNESSES)] = ""
     challenge: Annotated[str, Meta(description="Only this challenge, such as `dns: route53`")] = ""
-    profile: Annotated[str, Meta(description="Only this profile; `-` selects the CA's default")] = ""
+    profile: Annotated[str, Meta(description="Only this profile; `-` selects the issuer's default")] = ""
     acme_client: Annotated[str, Meta(description="Only certificates that this ACME client renews; `-` for none")] = ""
     lifetime: Annotated[str, Meta(description="Only this class of the inventory, such as `up to 100 days`")] = ""
     reported: Annotated[bool, Meta(description="Whether a host reports the certificate")] | msgspec.UnsetType = (

@@ -479,8 +479,9 @@ class DeclarationChecker:
         if not params.profile:
             return
         metadata = self._issuer_metadata.setdefault(issuer, IssuerMetadataCache(self._deps.issuers, issuer))
+        request = PreflightRequest.from_params(self._get_caller(owner), params)
         with suppress(Unavailable):
-            for finding in await check_profile(PreflightRequest.from_params(self._get_caller(owner), params), metadata):
+            for finding in await check_profile(request, metadata, self._deps.settings):
                 if finding.ok is False:
                     raise InvalidRequest(f"{finding.detail}: {finding.remedy}", "profile")
 

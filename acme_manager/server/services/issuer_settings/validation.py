@@ -74,6 +74,10 @@ class IssuerSettingsValidator:
         self._require_storable(name, stored, without_stored_entries(self._config).issuers)
         _reject_reserved_issuer_name(name)
         issuer = normalize_issuer(params, stored.get(name))
+        if issuer.default_profile and self._deps.ring.get_data_format() < formats.DEFAULT_PROFILES:
+            raise Conflict(
+                "'default_profile' can't be set while some nodes run an older release: upgrade all nodes first"
+            )
         errors = [
             *self._check_private_ca(issuer, stored.get(name)),
             *self._check_fallbacks(name, issuer, planned_issuers),

@@ -98,6 +98,11 @@ class IssuerRegistry:
         """Return the CA that an issuer uses; None if the issuer is not configured."""
         return identify_ca(self._issuers[name].config) if name in self._issuers else None
 
+    def choose_profile(self, name: str, requested_profile: str) -> str:
+        """Return the profile that an order at an issuer has, given the certificate's own `profile`."""
+        issuer = self._issuers.get(name)
+        return issuer.config.choose_profile(requested_profile) if issuer else requested_profile
+
     async def try_fetch_info(self, name: str, timeout: float) -> IssuerMetadata | None:
         """Return a CA's metadata; None on an error or after `timeout` seconds. Its health check reports the reason."""
         with trio.move_on_after(timeout) as scope, suppress(AcmeManagerError):

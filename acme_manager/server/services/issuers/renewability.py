@@ -218,10 +218,14 @@ def _iter_issuer_refusals(certificate: Certificate, issuer: IssuerConfig) -> Ite
         and certificate.encryption not in {"", *capabilities.keys}
     ):
         yield f"{subject} does not accept keys of type {certificate.encryption}"
-    limits = capabilities.profiles.get(certificate.profile)
+    profile = issuer.choose_profile(certificate.profile)
+    limits = capabilities.profiles.get(profile)
     if limits is None:
         return
+    with_profile = "with this profile"
+    if profile != certificate.profile:
+        with_profile = f"with the issuer's default profile '{profile}'"
     if len(certificate.identifiers) > limits.names:
-        yield f"{subject} allows only {limits.names} names with this profile"
+        yield f"{subject} allows only {limits.names} names {with_profile}"
     if not limits.addresses and any(name.type is IdentifierType.IP for name in certificate.identifiers):
-        yield f"{subject} allows no IP addresses with this profile"
+        yield f"{subject} allows no IP addresses {with_profile}"

@@ -214,8 +214,10 @@ class IssuerHealthChecker:
         newest = None
         ca = self._issuers.find_ca(name)
         async for certificate in self._state.certificates.iter_records_cooperatively():
-            if certificate.issuer == certificate.next_issuer == name and certificate.profile:
-                profiles[certificate.profile] += 1
+            if certificate.next_issuer == name:
+                profile = self._issuers.choose_profile(name, certificate.profile if certificate.issuer == name else "")
+                if profile:
+                    profiles[profile] += 1
             if certificate.actual_issuer == name:
                 if ca is not None and self._is_from_other_ca(certificate, ca):
                     if not is_leftover_from_staging(certificate, self._issuers.find_ca):

@@ -111,13 +111,15 @@ class ActiveOrder:
 
     @property
     def request(self) -> OrderRequest:
-        """The request for that issuer, adjusted to its configured lifetime limits."""
+        """The request for that issuer, with its default profile and within its lifetime limits."""
         request = self.record.request
         config = self.settings.issuers.get(self.issuer)
         if config is None:
             return request
         return attrs.evolve(
-            request, days=compute_lifetime_days_to_request(request.days, config.default_days, config.max_days)
+            request,
+            days=compute_lifetime_days_to_request(request.days, config.default_days, config.max_days),
+            profile=config.choose_profile(request.profile),
         )
 
     @property

@@ -305,7 +305,7 @@ class PreflightChecker:
         return [
             ("issuer", partial(check_issuer_available, issuer, is_admin=is_admin)),
             ("names", partial(check_redundant_names, request, issuer)),
-            ("profile", partial(check_profile, request, issuer)),
+            ("profile", partial(check_profile, request, issuer, self.deps.settings)),
             ("key", partial(check_csr_accepted_by_ca, request, issuer)),
             ("lifetime", partial(check_requested_lifetime, request, issuer, self.deps.settings)),
             (

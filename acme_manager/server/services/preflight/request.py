@@ -253,16 +253,19 @@ async def check_issuer_available(issuer: IssuerMetadataCache, *, is_admin: bool)
     ]
 
 
-async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) -> list[PreflightResult]:
+async def check_profile(
+    request: PreflightRequest, issuer: IssuerMetadataCache, settings: Settings
+) -> list[PreflightResult]:
     """Check that the CA offers the profile, and that the profile allows these names and this many of them."""
     facts = await issuer.require_metadata()
-    profile = request.params.profile
+    config = settings.issuers.get(request.params.issuer)
+    profile = config.choose_profile(request.params.profile) if config else request.params.profile
     if profile and profile not in facts.profiles:
-        remedy = (
-            f"choose one of: {', '.join(facts.profiles)}"
-            if facts.profiles
-            else ("leave 'profile' empty: this CA has no profiles")
-        )
+        remedy = "leave 'profile' empty: this CA has no profiles"
+        if not request.params.profile:
+            remedy = "an administrator must correct or remove the issuer's 'default_profile'"
+        elif facts.profiles:
+            remedy = f"choose one of: {', '.join(facts.profiles)}"
         return [
             PreflightResult(
                 check="profile", ok=False, detail=f"the CA does not offer the profile '{profile}'", remedy=remedy
@@ -277,9 +280,10 @@ async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) 
     if limits is None:
         offered = f"the CA offers the profile '{profile}'" if profile else "the CA's default profile is used"
         return [PreflightResult(check="profile", ok=True, detail=f"{offered}; the profile's limits are not known")]
+    label = "the profile" if profile == request.params.profile else f"the issuer's default profile '{profile}'"
     errors = []
     if len(request.names) > limits.names:
-        detail = f"the request has {len(request.names)} names, but the profile allows only {limits.names}"
+        detail = f"the request has {len(request.names)} names, but {label} allows only {limits.names}"
         errors.append(
             PreflightResult(
                 check="profile", ok=False, detail=detail, remedy="split the names across several certificates"
@@ -287,10 +291,10 @@ async def check_profile(request: PreflightRequest, issuer: IssuerMetadataCache) 
         )
     addresses = [name for name in request.names if name.type is IdentifierType.IP]
     if addresses and not limits.addresses:
-        detail = f"the profile does not allow IP addresses: {format_truncated_name_list(addresses)}"
+        detail = f"{label} does not allow IP addresses: {format_truncated_name_list(addresses)}"
         errors.append(PreflightResult(check="profile", ok=False, detail=detail, remedy=address_advice))
     subject = "a" if limits.common_name else "no"
-    detail = f"the profile allows up to {limits.names} names; the certificate will have {subject} common name"
+    detail = f"{label} allows up to {limits.names} names; the certificate will have {subject} common name"
     return errors or [PreflightResult(check="profile", ok=True, detail=detail)]
 
 

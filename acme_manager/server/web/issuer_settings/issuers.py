@@ -38,7 +38,16 @@ routes = Blueprint("ui_issuer_setup", __name__, url_prefix="/ui")
 
 _OTHER_CA = "other"
 _PRIVATE_CA = "private"
-_TEXT_FIELDS = ("ca_dir_url", "contact", "kid", "ca_bundle", "role", "description", "preferred_chain")
+_TEXT_FIELDS = (
+    "ca_dir_url",
+    "contact",
+    "kid",
+    "ca_bundle",
+    "role",
+    "description",
+    "preferred_chain",
+    "default_profile",
+)
 
 
 @form_page(routes, "issuer-edit", admin=True)  # not restorable, because that would put secrets into a URL

@@ -416,7 +416,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} no longer offers a profile that {{ $value }} certificates use"
-          description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Edit the affected certificates, and choose a profile that the CA still offers."
+          description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Choose a profile that the CA still offers. If the profile is the issuer's `default_profile`, change that setting. Otherwise, edit the affected certificates."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-ca-no-longer-offers-a-certificate-profile'
 
       # The renewal windows of ordinary renewals don't move.

@@ -194,3 +194,13 @@ async def test_restoring_a_deleted_issuer_reissues_no_certificate(secret_dir):
         exported = (await site.run("export")).stdout
         await site.services.issuer_settings.actions.delete_issuer("main", force=True)
         assert "Plan: 1 to create." in (await site.run("diff", exported)).stdout
+
+
+@pytest.mark.exhaustive
+async def test_default_profile_is_applied_exported_and_removed():
+    file = "version: 1\nissuers:\n  - name: main\n    ca_dir_url: https://ca.test/main\n"
+    async with open_site() as site:
+        await site.apply(f"{file}    default_profile: tlsserver\n")
+        assert "default_profile: tlsserver" in (await site.run("export")).stdout
+        await site.apply(file)
+        assert site.services.settings.issuers["main"].default_profile == ""

@@ -147,6 +147,15 @@ async def test_node_that_lags_behind_asks_the_client_to_retry(
         assert "can't look up the order" in problem["detail"]
 
 
+async def test_order_without_a_profile_gets_the_default_of_the_issuer() -> None:
+    async with open_acme_test_server() as server:
+        change_issuer(server, default_profile="tlsserver")
+        client = await server.registered()
+        await client.certificate("a.example.com")
+        await client.certificate("b.example.com", profile="classic")
+        assert [request.profile for request in server.harness.ca.requests] == ["tlsserver", "classic"]
+
+
 async def test_directory_keeps_the_profiles_of_an_unavailable_ca() -> None:
     async with open_acme_test_server() as server:
         server.harness.ca.said = IssuerMetadata(profiles=PROFILES)

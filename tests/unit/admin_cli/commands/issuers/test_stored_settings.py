@@ -45,6 +45,14 @@ async def test_issuer_from_creation_to_deletion(tmp_path):
 
 
 @pytest.mark.exhaustive
+async def test_default_profile_stays_until_it_is_cleared():
+    async with open_cli() as cli:
+        await cli.run("issuer create lab --ca https://ca.test/lab --default-profile tlsserver --no-test")
+        assert (await cli.json("issuer update lab --description Lab --no-test"))["default_profile"] == "tlsserver"
+        assert (await cli.json("issuer update lab --clear default-profile"))["default_profile"] == ""
+
+
+@pytest.mark.exhaustive
 async def test_dns_secrets_never_come_from_arguments():
     async with open_cli() as cli:
         assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns providers rfc2136")

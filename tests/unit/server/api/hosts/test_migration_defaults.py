@@ -110,3 +110,16 @@ async def test_new_certificate_keeps_its_key_and_an_offered_profile(profile, is_
         issued = (await host.order(SHOP))[SHOP]
         assert (issued["reuse_key"], issued["entry"].get("profile", "")) == (True, ordered)
         assert [request.profile for request in api.harness.ca.requests] == [ordered]
+
+
+@pytest.mark.parametrize(("profile", "ordered"), [("", "default"), ("other", "default"), ("short", "short")])
+async def test_issuer_default_applies_unless_the_old_client_has_an_offered_profile(profile, ordered):
+    async with open_api(lookup=make_lookup()) as api:
+        api.harness.ca.said = replace(api.harness.ca.said, profiles={"short": "", "default": ""})
+        settings = api.services.settings
+        issuers = {**settings.issuers, "test": attrs.evolve(settings.issuers["test"], default_profile="default")}
+        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
+        host = await MigratingHost.create(api.client, names=[SHOP])
+        await host.submit(propose(SHOP, profile=profile))
+        await host.order(SHOP)
+        assert [request.profile for request in api.harness.ca.requests] == [ordered]

@@ -53,6 +53,9 @@ class BlockageIndex:
     def iter_matches(self, certificate: Certificate, issuer: str) -> Iterator[KeyedBlockage]:
         """Yield the blockages that stop a certificate's order at an issuer, the most general blockage first."""
         profile = "" if certificate.moved_to else certificate.profile
+        config = self._context.settings.issuers.get(issuer)
+        if config is not None:
+            profile = config.choose_profile(profile)
         for key, blockage in chain(self._by_issuer.get("", ()), self._by_issuer.get(issuer, ())):
             if blockage.profile in {None, profile}:
                 yield key, blockage
