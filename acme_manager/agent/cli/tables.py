@@ -15,6 +15,7 @@ from rich.text import Text
 
 from acme_manager.agent.operations.status_rows import StatusRow
 from acme_manager.agent.run.plan.model import StepAction
+from acme_manager.domain.alerts.severity import Severity
 
 _NON_TERMINAL_WIDTH = 1000  # columns, so that nothing is cut off or wrapped
 _NO_CERTIFICATES_MESSAGE = (
@@ -22,8 +23,7 @@ _NO_CERTIFICATES_MESSAGE = (
     "the server that this token may read"
 )
 _TWO_LINE_HEADINGS = ("days_left", "next_renewal")  # wider than their values, and names need the space
-_EXPIRY_WARNING_DAYS = 14
-_EXPIRY_CRITICAL_DAYS = 3
+_EXPIRY_COLOURS = {Severity.GOOD: "green", Severity.WARN: "yellow", Severity.BAD: "bold red"}
 _ACTION_COLOURS = {
     StepAction.KEEP: "dim",
     StepAction.CREATE: "green",
@@ -38,11 +38,20 @@ def print_certificate_table(rows: Sequence[StatusRow], *, as_json: bool) -> None
     if not as_json:
         rows = [replace(row, next_renewal="manual") if row.renewed_manually else row for row in rows]
         rows = [replace(row, next_renewal="paused") if row.renewal_paused else row for row in rows]
-    row_dicts = [msgspec.structs.asdict(row) for row in rows]
-    columns = [name for name in StatusRow.__struct_fields__ if any(row[name] is not None for row in row_dicts)]
+    row_dicts = [_convert_row(row, as_json=as_json) for row in rows]
+    columns = [name for name in StatusRow.__struct_fields__ if any(row.get(name) is not None for row in row_dicts)]
     print_table_or_json(
         row_dicts, [name for name in columns if name not in {"renewed_manually", "renewal_paused"}], as_json=as_json
     )
+
+
+def _convert_row(row: StatusRow, *, as_json: bool) -> dict[str, Any]:
+    """Return the values of a row. In a table, the days left have the colour of the expiry's severity."""
+    values = msgspec.structs.asdict(row)
+    del values["expiry_severity"]
+    if row.days_left is not None and not as_json:
+        values["days_left"] = Text(str(row.days_left), _EXPIRY_COLOURS[row.expiry_severity])
+    return values
 
 
 def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, as_json: bool) -> None:
@@ -70,14 +79,12 @@ def print_table_or_json(rows: Sequence[Mapping[str, Any]], columns: Sequence[str
 def _format_table_cell(column: str, value: Any) -> Text:
     if value is None:
         return Text("-", "dim")
+    if isinstance(value, Text):
+        return value
     if column == "action":
         return Text(value, _ACTION_COLOURS.get(value, "cyan"))
     if column == "names":
         return Text("\n".join(value) if value else "-")
-    if column == "days_left":
-        if value < _EXPIRY_CRITICAL_DAYS:
-            return Text(str(value), "bold red")
-        return Text(str(value), "yellow" if value < _EXPIRY_WARNING_DAYS else "green")
     if column in {"installed", "served", "delivered"}:
         return Text(value, "green" if value == "yes" else "yellow")
     return Text(str(value))

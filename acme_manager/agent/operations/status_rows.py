@@ -19,11 +19,14 @@ from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.pki_files import PkiFile
+from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.dane import build_recommended_tlsa_record
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
+from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
+from acme_manager.domain.renewal.thresholds import EXPIRY_CRITICAL, EXPIRY_WARNING
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
@@ -38,6 +41,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str
     names: Sequence[str] = ()
     days_left: int | None = None
+    expiry_severity: Severity = Severity.GOOD  # only selects the colour of `days_left`
     next_renewal: str | None = None
     renewed_manually: bool = False  # `next_renewal` is then only the date of the first reminder
     renewal_paused: bool = False
@@ -59,16 +63,26 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     days_left: int | None = None
     with suppress(ValueError):
         days_left = _days_until(parse_go_time(server_certificate.expires), now)
+    validity = get_validity_period(server_certificate)
     due = server_certificate.renewal_due if isinstance(server_certificate, ListedCertificate) else ""
     renewal = due[: len("YYYY-MM-DD")] or None
     return StatusRow(
         certificate=identity,
         names=names,
         days_left=days_left,
+        expiry_severity=_rate_expiry(validity, now) if validity else Severity.GOOD,
         next_renewal=None if server_certificate.renewal_paused else renewal,
         renewal_paused=server_certificate.renewal_paused,
         renewed_manually=server_certificate.renewer is Renewer.PERSON,
     )
+
+
+def _rate_expiry(validity: ValidityPeriod, now: datetime) -> Severity:
+    """Return how near the expiry is, in relation to the lifetime."""
+    time_left = validity.end - now
+    if time_left < EXPIRY_CRITICAL.compute_lead_time(validity.length):
+        return Severity.BAD
+    return Severity.WARN if time_left < EXPIRY_WARNING.compute_lead_time(validity.length) else Severity.GOOD
 
 
 def _days_until(end: datetime, now: datetime) -> int:
@@ -124,7 +138,8 @@ def add_crl_expiry_to_row(row: StatusRow, crl: InstalledCrl | None, now: datetim
     """Return the row of an issuer's trust files with the expiry of its CRL; any other row is unchanged."""
     if crl is None:
         return row
-    return replace(row, installed="yes", days_left=_days_until(crl.expires_at, now))
+    severity = _rate_expiry(ValidityPeriod(datetime.fromisoformat(crl.this_update), crl.expires_at), now)
+    return replace(row, installed="yes", days_left=_days_until(crl.expires_at, now), expiry_severity=severity)
 
 
 def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> StatusRow:
@@ -134,8 +149,13 @@ def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> Sta
             leaf = LeafCertificate.from_pem_chain(
                 get_certificate_paths(prepared.context.common, identity).certificate.read_text()
             )
-            days_left = _days_until(leaf.ends, prepared.context.clock.now())
-            return StatusRow(certificate=identity, names=sorted(leaf.names), days_left=days_left)
+            now = prepared.context.clock.now()
+            return StatusRow(
+                certificate=identity,
+                names=sorted(leaf.names),
+                days_left=_days_until(leaf.ends, now),
+                expiry_severity=_rate_expiry(ValidityPeriod(leaf.begins, leaf.ends), now),
+            )
     return StatusRow(certificate=identity)
 
 

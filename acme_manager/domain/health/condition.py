@@ -27,10 +27,10 @@ from acme_manager.domain.renewal.plan import (
     ValidityPeriod,
     compute_acme_client_overdue_time,
 )
+from acme_manager.domain.renewal.thresholds import PAUSE_WARNING
 
 # Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
 _MAX_GRACE_PERIOD = timedelta(hours=1)
-_MAX_PAUSE_WARNING_PERIOD = timedelta(days=30)
 FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
 MAX_ATTEMPT_DURATION = timedelta(hours=1)
 """An attempt that has run this long counts as ended, whatever its record says: its node has died."""
@@ -257,7 +257,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         """When a paused renewal becomes a problem: a quarter of the lifetime before expiry, at most 30 days."""
         if not self.is_paused or self.validity is None:
             return None
-        return self.validity.end - min(self.validity.length / 4, _MAX_PAUSE_WARNING_PERIOD)
+        return self.validity.end - PAUSE_WARNING.compute_lead_time(self.validity.length)
 
     @property
     def deployment_deadline(self) -> datetime | None:

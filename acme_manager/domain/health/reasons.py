@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -31,17 +31,13 @@ from acme_manager.domain.health.status_labels import (
     NAME_NOT_COVERED_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
+from acme_manager.domain.renewal.thresholds import EXPIRY_WARNING, PURCHASE_WARNING
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 
-# A certificate should have been replaced by 14 days before its expiry, or by the last fifth of a short lifetime.
-_EXPIRY_WARNING_SECONDS = 14 * SECONDS_PER_DAY
-_EXPIRY_WARNING_LIFETIME_DIVISOR = 5
-# A certificate that lasts longer than the usual three months of ACME may be purchased, and a purchase takes time. The
-# warning still has to start after the 30 days before expiry at which many programs renew, whatever the lifetime.
+# A certificate that lasts longer than the usual three months of ACME may be purchased.
 MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
-_PURCHASE_WARNING_SECONDS = 28 * SECONDS_PER_DAY
 
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
@@ -232,8 +228,8 @@ def compute_expiry_warning_time(begins: float, ends: float, *, is_managed: bool 
     """
     lifetime = max(0, ends - begins)
     may_need_purchase = not is_managed and lifetime > MAX_USUAL_ACME_LIFETIME_SECONDS
-    period = _PURCHASE_WARNING_SECONDS if may_need_purchase else _EXPIRY_WARNING_SECONDS
-    return ends - min(period, lifetime / _EXPIRY_WARNING_LIFETIME_DIVISOR)
+    threshold = PURCHASE_WARNING if may_need_purchase else EXPIRY_WARNING
+    return ends - threshold.compute_lead_time(timedelta(seconds=lifetime)).total_seconds()
 
 
 def build_expiry_reason(expires_at: datetime, now: datetime, *, places: str, advice: str) -> HealthReason:

@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.renewal.calendar import RenewalCalendar
+from acme_manager.domain.renewal.thresholds import CALENDAR_DEADLINE, LATEST_FIRST_ATTEMPT, MANUAL_RENEWAL
 from acme_manager.domain.times import format_go_time, format_utc_time, from_unix_milliseconds, parse_go_time
 
 _MAX_ATTEMPT_INTERVAL = timedelta(days=199)  # half the maximum lifetime at a public CA
@@ -240,8 +241,7 @@ _MAX_REPLACEMENT_DOUBLINGS = 9  # enough to reach _MIN_RENEWAL_INTERVAL
 _PLAUSIBLE_EXPIRY_YEARS = range(1971, 9000)  # Go's unset time is in year 1, and 9999 means no expiry (RFC 5280 4.1.2.5)
 MAX_LIFETIME_DAYS = 36500  # longer requests count as this, since dates and CAs overflow
 _DEFAULT_LIFETIME = 90 * _DAY  # assumed for records without `days`
-DEFAULT_REMINDER_DAYS = 45  # before an imported certificate expires
-_URGENT_REMINDER_DAYS = 14
+_MAX_URGENT_REMINDER_PERIOD = timedelta(days=14)
 
 
 class RenewalPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -280,12 +280,12 @@ class ValidityPeriod(msgspec.Struct, frozen=True):
     @property
     def latest_first_attempt(self) -> datetime:
         """The latest time to plan a first attempt for: a twentieth of the lifetime before expiry, at most a day."""
-        return self.end - min(self.length / 20, _DAY)
+        return self.end - LATEST_FIRST_ATTEMPT.compute_lead_time(self.length)
 
     @property
     def calendar_deadline(self) -> datetime:
         """How far a calendar can delay a renewal: to a tenth of the lifetime before expiry, at most seven days."""
-        return self.end - min(self.length / 10, 7 * _DAY)
+        return self.end - CALENDAR_DEADLINE.compute_lead_time(self.length)
 
     @property
     def ari_deadline(self) -> datetime:
@@ -396,16 +396,26 @@ def plan_manual_renewal(certificate: Certificate, force_reason: str = "") -> Ren
     validity = get_validity_period(certificate)
     if validity is None:
         return None
-    days = DEFAULT_REMINDER_DAYS
-    with suppress(InvalidRequest):  # not set
-        days = parse_renewal_window(certificate.renewal_days).earliest
-    end = validity.end - min(_URGENT_REMINDER_DAYS, days / 2) * _DAY
+    period = _get_reminder_period(certificate, validity)
+    end = validity.end - min(_MAX_URGENT_REMINDER_PERIOD, period / 2)
     if force_reason:
         start = min(validity.start, end)
         return RenewalPlan(due=start, code="forced", reason=force_reason, start=start, end=end)
-    start = validity.end - days * _DAY
-    reason = f"renewed manually; reminders start {days} days before expiry"
+    start = validity.end - period
+    reason = f"renewed manually; reminders start {format_lifetime(period)} before expiry"
     return RenewalPlan(due=start, code="manual", reason=intern(reason), start=start, end=end)
+
+
+def _get_reminder_period(certificate: Certificate, validity: ValidityPeriod) -> timedelta:
+    """Return how long before its expiry the reminders about an imported certificate start.
+
+    `validity` begins with the import. Only `renewal_date` was computed from the certificate's whole lifetime.
+    """
+    with suppress(InvalidRequest):  # not set
+        return parse_renewal_window(certificate.renewal_days).earliest * _DAY
+    with suppress(ValueError):
+        return validity.end - parse_go_time(certificate.renewal_date)
+    return MANUAL_RENEWAL.maximum
 
 
 def compute_acme_client_due_time(validity: ValidityPeriod, plan: RenewalPlan) -> datetime:
@@ -418,21 +428,20 @@ def compute_acme_client_overdue_time(validity: ValidityPeriod, plan: RenewalPlan
     return compute_acme_client_due_time(validity, plan) + min(_DAY, validity.length / 20)
 
 
-def compute_renewal_date(certificate: Certificate, default_window: str) -> str:
+def compute_renewal_date(certificate: Certificate, default_window: str, not_before: datetime | None = None) -> str:
     """Return the `renewal_date` for an otherwise complete record; empty if the record has no expiry date.
 
     `default_window` is used if the record has no `renewal_days`. The date is based on the same lifetime as
-    `plan_renewal`, so that both agree.
+    `plan_renewal`, so that both agree. An imported certificate needs its `not_before`, which the record lacks.
     """
-    if certificate.renewer is Renewer.PERSON:
-        plan = plan_manual_renewal(certificate)
-        return format_go_time(plan.due) if plan else ""
     validity = get_validity_period(certificate)
-    return (
-        ""
-        if validity is None
-        else format_go_time(_pick_configured_renewal_time(certificate, default_window, validity)[0].at)
-    )
+    if validity is None:
+        return ""
+    if certificate.renewer is not Renewer.PERSON:
+        return format_go_time(_pick_configured_renewal_time(certificate, default_window, validity)[0].at)
+    if not_before is None or certificate.renewal_days:
+        return format_go_time(validity.end - _get_reminder_period(certificate, validity))
+    return format_go_time(validity.end - MANUAL_RENEWAL.compute_lead_time(validity.end - not_before))
 
 
 def _plan_forced_renewal(state: RenewalState, validity: ValidityPeriod, now: datetime) -> RenewalPlan:

@@ -31,6 +31,7 @@ from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.certificates.validation import list_addresses_as_dns_names, list_unrequested_identities
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.renewal.thresholds import HOLD_DEADLINE
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time, to_unix_milliseconds
 from acme_manager.domain.versions.model import (
@@ -46,9 +47,6 @@ from acme_manager.domain.versions.model import (
 )
 from acme_manager.domain.versions.trust import compare_cas, compare_purposes, compare_server_purpose
 
-# A hold ends this long before the expiry, which leaves time for retries and for the deployment.
-_HOLD_MARGIN_LIFETIME_SHARE = 0.2
-_MAX_HOLD_MARGIN = timedelta(days=7)
 # A candidate with less time left is about to expire, however short its lifetime is.
 _MIN_TIME_LEFT = timedelta(minutes=15)
 _ADVICE_BY_DEFECT = {
@@ -115,13 +113,9 @@ def _list_active_holds(current: CurrentVersion | None, candidate: Candidate, now
     validity = get_validity_period(current.certificate)
     if validity is None or validity.end <= now:
         return {Hold.ALWAYS}
-    if validity.end - now <= _compute_hold_margin(validity.length):
+    if validity.end - now <= HOLD_DEADLINE.compute_lead_time(validity.length):
         return {Hold.ALWAYS, Hold.WHILE_CURRENT_WORKS}
     return {Hold.ALWAYS, Hold.WHILE_CURRENT_WORKS, Hold.UNTIL_DEADLINE}
-
-
-def _compute_hold_margin(lifetime: timedelta) -> timedelta:
-    return min(lifetime * _HOLD_MARGIN_LIFETIME_SHARE, _MAX_HOLD_MARGIN)
 
 
 def _is_rejected_by_clients(current: CurrentVersion, candidate: Candidate, now: datetime) -> bool:
@@ -183,7 +177,7 @@ def _compare_time_left(current: CurrentVersion, chain: str, now: datetime) -> It
     leaf = x509.load_pem_x509_certificate(chain.encode())
     end = leaf.not_valid_after_utc
     time_left = end - now
-    margin = max(_compute_hold_margin(end - leaf.not_valid_before_utc), _MIN_TIME_LEFT)
+    margin = max(HOLD_DEADLINE.compute_lead_time(end - leaf.not_valid_before_utc), _MIN_TIME_LEFT)
     validity = get_validity_period(current.certificate)
     if validity is not None and timedelta() < time_left <= margin and validity.end - now > 2 * time_left:
         reason = (

@@ -49,7 +49,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
     async with open_site(tmp_path) as site, web_host(tmp_path) as host, site.node.client() as client:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
         agent.configure(
-            {"name": "shop", "issuer": "imported", "domain": DOMAIN, "check": f"{ADDRESS}:443"},
+            {"name": "shop", "issuer": "imported", "domain": DOMAIN, "check": f"{ADDRESS}:443", "renewal_days": "45"},
             cmd_enabled=True,
             post_cmd_run=f"{host.folder}/bin/nginx -s reload",
         )
@@ -90,7 +90,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
                     assert [result.order_pending for result in (await agent.once()).step_results] == [True]
             else:
                 await run_command(f"csr alice/shop --domain {DOMAIN}")
-            await buy(40, f"{tmp_path}/chain.p7b --bundle --renewal-note 'Ask Pat for the CA laptop'")
+            await buy(40, f"{tmp_path}/chain.p7b --bundle --renewal-days 45 --renewal-note 'Ask Pat for the CA laptop'")
             await eventually(is_verified)
 
         with case("reminder"):

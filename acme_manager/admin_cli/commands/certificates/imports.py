@@ -92,7 +92,7 @@ def _require_text(value: str) -> str:
     "--renewal-days",
     type=convert_day_range,
     metavar="N",
-    help="Start reminders this many days before expiry. The default is 45.",
+    help="Start reminders this many days before expiry. The default is a third of the lifetime, at most 45.",
 )
 @click.option("--renewal-note", metavar="TEXT", help="How to obtain the next certificate. Reminders include the note.")
 @click.option(

@@ -53,7 +53,7 @@ class ImportParams(ImportOptions):
     - `name`: the certificate's name. Without a name, the ID is `OWNER/imported/DOMAIN`. Files without a key need
       neither `name` nor `domain` if they answer exactly one of the owner's pending CSRs.
     - `domain`: the primary name; by default the common name in the certificate.
-    - `renewal_days`: how many days before expiry the reminders start; 45 by default.
+    - `renewal_days`: how many days before expiry the reminders start; by default a third of the lifetime, at most 45.
     - `renewal_note`: how to obtain the next certificate. Reminders include the note.
     - `labels`, `bundle`: as in POST `/api/v1/certificate`.
     - `accept_warnings`: import the certificate even if, for example, names are dropped or it expires sooner.

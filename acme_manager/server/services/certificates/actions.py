@@ -43,6 +43,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction, Renewer
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.certificates.labels import apply_label_changes
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REQUEST_REASON, REQUESTED_RENEWAL_REASON_PREFIX
@@ -754,10 +755,9 @@ class CertificateService(CertificateReader):
     ) -> StoredCertificate:
         def apply_change(stored: StoredCertificate) -> StoredCertificate | None:
             updated = change(stored.certificate)
-            updated = replace(
-                updated,
-                renewal_date=compute_renewal_date(updated, self._deps.settings.common.cert_days_renewal),
-            )
+            not_before = parse_leaf_certificate(stored.cert).not_before if updated.renewer is Renewer.PERSON else None
+            default_window = self._deps.settings.common.cert_days_renewal
+            updated = replace(updated, renewal_date=compute_renewal_date(updated, default_window, not_before))
             if updated == stored.certificate:
                 return None
             updated = replace(updated, updated_at=to_unix_milliseconds(self._deps.clock.now()))

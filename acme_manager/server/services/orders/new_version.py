@@ -62,7 +62,7 @@ def build_stored_certificate(
     uid = choose_uid(certificate, replaced, deps.ring.get_data_format())
     paused = certificate.renewer is Renewer.SERVER and replaced is not None and replaced.renewal_paused
     certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
-    due = compute_renewal_date(certificate, deps.settings.common.cert_days_renewal)
+    due = compute_renewal_date(certificate, deps.settings.common.cert_days_renewal, cert_info.not_before)
     return StoredCertificate(
         certificate=replace(certificate, renewal_date=due),
         cert=cert,

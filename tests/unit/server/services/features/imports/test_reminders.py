@@ -1,12 +1,15 @@
 """Reminders reach the owner of an imported certificate, and end with the next import."""
 
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.imports.requests import CsrParams, ImportOptions
+from acme_manager.domain.renewal.plan import plan_manual_renewal
 from acme_manager.server.services.features.imports.uploads import UploadedFile
 from tests.fakes.hierarchy import make_ca, to_pem
 from tests.fakes.offline_ca import CA_BUNDLE, ROOT, sign_csr
@@ -15,10 +18,10 @@ from tests.unit.server.services.harness import ALICE, NOW
 from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
 
 
-async def buy(harness, name, days, **options):
+async def buy(harness, name, days, age_days=0, **options):
     imports = harness.services.features.imports
     pending = await imports.csrs.get_or_create(ALICE, CsrParams(name=name, domain=f"{name}.example.com"))
-    chain = sign_csr(pending.csr, end=NOW + timedelta(days=days)) + CA_BUNDLE
+    chain = sign_csr(pending.csr, start=NOW - timedelta(days=age_days), end=NOW + timedelta(days=days)) + CA_BUNDLE
     await imports.importer.import_files(ALICE, [UploadedFile("chain", chain)], "", ImportOptions(name=name, **options))
 
 
@@ -36,8 +39,8 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
 
         await buy(site.harness, "shop", 100, renewal_note="Order 4711 in the portal")
         await buy(site.harness, "mail", 100, renewal_note="Ask Pat", renewal_days="10")
-        assert await list_reminders(46) == []
-        (first,) = await list_reminders(45)
+        assert await list_reminders(34) == []
+        (first,) = await list_reminders(33)
         assert "Order 4711 in the portal" in first
         (repeated,) = await list_reminders(30)
         assert "Reminder: Manual renewal due" in repeated
@@ -47,6 +50,24 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
 
         await buy(site.harness, "shop", 300)
         assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
+
+
+@pytest.mark.parametrize(
+    ("days_left", "age_days", "reminder_days"), [(48, 0, 16), (99, 0, 33), (365, 0, 45), (20, 345, 45), (20, 28, 16)]
+)
+async def test_reminders_start_at_a_share_of_the_whole_lifetime(days_left, age_days, reminder_days):
+    async with scene(owners=("alice",)) as site:
+
+        def get_reminder_period():
+            plan = plan_manual_renewal(site.harness.state.certificates.get("alice/shop"))
+            return NOW + timedelta(days=days_left) - plan.due
+
+        await buy(site.harness, "shop", days_left, age_days)
+        assert get_reminder_period() == timedelta(days=reminder_days)
+        for renewal_days, expected_days in (("5", 5), ("", reminder_days)):
+            change = partial(replace, renewal_days=renewal_days)
+            await site.harness.certificates._write_metadata(CertificateId("alice", name="shop"), change)
+            assert get_reminder_period() == timedelta(days=expected_days)
 
 
 async def test_alert_of_a_revoked_import_advises_the_next_import():
