@@ -18,12 +18,18 @@ from acme_manager.domain.alerts.silence import Silence, find_covering_silence
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES
 from acme_manager.server.services.hosts.status.problems import HostFacts
 from acme_manager.server.services.monitoring.alerts.compatibility import list_notification_parts
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
+from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import (
+    format_group_title,
+    get_certificate_group,
+)
 
 _MAX_TEXTS_PER_NOTIFICATION = 5
+_MAX_CERTIFICATES_PER_NOTIFICATION = 50
 
 
 class NotifiedAlerts(msgspec.Struct, frozen=True):
@@ -115,19 +121,22 @@ def _needs_urgent_replacement(problem: Problem) -> bool:
 
 def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
     """Return the most severe of the alerts with one notification key, extended by the texts of the other alerts."""
-    first, *others = sorted(alerts, key=lambda alert: alert.severity.rank)
+    alerts = sorted(alerts, key=lambda alert: alert.severity.rank)
+    first, *others = alerts
+    listed = alerts[:_MAX_TEXTS_PER_NOTIFICATION]
     paragraphs = [_format_text(first)]
-    listed = others[: _MAX_TEXTS_PER_NOTIFICATION - 1]
-    paragraphs += [f"{alert.summary.title}. {_format_text(alert)}" for alert in listed]
-    if len(others) > len(listed):
-        paragraphs.append(f"Further causes, not listed here: {len(others) - len(listed):,}.")
+    if others:
+        paragraphs = [f"{_format_title(alert)}. {_format_text(alert)}" for alert in listed]
+    if len(alerts) > len(listed):
+        paragraphs.append(f"Further causes, not listed here: {len(alerts) - len(listed):,}.")
+    paragraphs.append(_list_certificates(alerts))
     host_facts = _list_host_facts(key, alerts)
     summaries = [alert.summary for alert in alerts]
     return replace(
         first.summary,
         key=key,
-        title=_format_title(first),
-        detail="\n\n".join(paragraphs),
+        title=_format_merged_title(alerts),
+        detail="\n\n".join(filter(None, paragraphs)),
         since=min((summary.since for summary in summaries if summary.since), default=None),
         by=min((summary.by for summary in summaries if summary.by), default=None),
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
@@ -137,6 +146,29 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
         fixes="",
         cause=cause,
     )
+
+
+def _format_merged_title(alerts: Sequence[ActiveAlert]) -> str:
+    """Return a title for all alerts of a notification, so that a further problem doesn't look like a repetition."""
+    first, *others = alerts
+    if not others:
+        return _format_title(first)
+    group = get_certificate_group(problem for alert in alerts for problem in alert.roots)
+    if group is not None and _format_title(first) == first.summary.title:  # else the title has an outage or a cause
+        return f"{format_group_title(group)}, for {len(alerts):,} different reasons"
+    noun = "problem" if len(others) == 1 else "problems"
+    return f"{_format_title(first)}, and {len(others):,} more {noun}"
+
+
+def _list_certificates(alerts: Sequence[ActiveAlert]) -> str:
+    """Return a paragraph that names the failing certificates; empty if the text of a single alert names them all."""
+    cases = select_facts((problem for alert in alerts for problem in alert.problems), CertificateCase)
+    if len(cases) <= (MAX_LISTED_NAMES if len(alerts) == 1 else 1):
+        return ""
+    titles = ", ".join(case.title for case in cases[:_MAX_CERTIFICATES_PER_NOTIFICATION])
+    if len(cases) > _MAX_CERTIFICATES_PER_NOTIFICATION:
+        return f"The first {_MAX_CERTIFICATES_PER_NOTIFICATION} of {len(cases):,} affected certificates: {titles}."
+    return f"All {len(cases)} affected certificates: {titles}."
 
 
 def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:

@@ -80,7 +80,7 @@ def _needs_person(condition: CertificateCondition) -> bool:
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     group = CertificateCaseGroup(cases=select_facts(problems, CertificateCase))
     return AlertText(
-        title=_format_title(group),
+        title=format_group_title(group),
         detail=_describe_problem_group(group, reader),
         page=_build_page_url(group),
         runbook_key=group.condition.runbook_key,
@@ -88,7 +88,7 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     )
 
 
-def _format_title(group: CertificateCaseGroup) -> str:
+def format_group_title(group: CertificateCaseGroup) -> str:
     """Name the certificates that are in the most urgent condition, and count the others."""
     condition = group.condition
     label = "Manual replacement needed" if condition.needs_replacement else get_condition_label(condition.code)

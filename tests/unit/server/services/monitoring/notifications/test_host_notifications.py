@@ -77,7 +77,8 @@ async def test_unverified_certificate_does_not_hide_an_outage(monkeypatch):
         shop = await install(site, "shop.test", served=expired)
         blog = await install(site, "blog.test", unseen="no check is configured")
         (message,) = await report(site, shop, blog)
-        assert (message.title, message.severity) == ("web serves an expired certificate", Severity.BAD)
+        assert message.title == "web serves an expired certificate, and 1 more problem"
+        assert message.severity is Severity.BAD
         assert len(await site.call("GET", "alerts?q=web", "alice")) >= 2
 
 

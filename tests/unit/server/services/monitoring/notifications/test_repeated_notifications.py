@@ -14,6 +14,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.delivery import NotificationSendResult
 from acme_manager.domain.notifications.messages import Notification
+from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.monitoring.alerts.rule import Rule
 from acme_manager.server.services.monitoring.alerts.rules import registry
@@ -194,3 +195,29 @@ async def test_each_revoked_certificate_of_a_zone_is_notified_once(monkeypatch):
             ]
             await site.restart()
             assert not await site.dispatch(minutes=5)
+
+
+def fail_renewal(site: Site, domain: str, error: str) -> None:
+    publish_certificate(site, "alice", domain, 20)
+    failure = RenewalState(leaf=domain.encode().hex(), retry_at=NOW, failures=3, error=error, cause="challenge")
+    site.api.harness.state.publish_renewal_state(f"alice/test/{domain}", failure)
+
+
+async def test_notification_about_several_causes_names_all_certificates_in_its_title(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        domains = [f"site-{letter}.shop.test" for letter in "abcdefg"]
+        for domain, error in zip(domains, ["one", "two", "three", "four", "five", "six", "seven"], strict=True):
+            fail_renewal(site, domain, error)
+        (message,) = await dispatch_on(site, 0)
+        assert message.title == f"Renewal failed: {', '.join(domains)}, for 7 different reasons"
+        assert f"All 7 affected certificates: {', '.join(domains)}." in message.text
+
+
+@pytest.mark.parametrize(("count", "heading"), [(11, "All 11"), (60, "The first 50 of 60")])
+async def test_notification_names_up_to_fifty_certificates(count, heading, monkeypatch):
+    async with open_site(monkeypatch) as site:
+        for number in range(count):
+            fail_renewal(site, f"site{number}.shop.test", "refused")
+        (message,) = await dispatch_on(site, 0)
+        names = message.text.partition(f"{heading} affected certificates: ")[2].partition("\n")[0]
+        assert len(set(names.split(", "))) == min(count, 50)
