@@ -45,7 +45,7 @@ groups:
           severity: warning
         annotations:
           summary: "An ACME client has not renewed the certificate {{ $labels.domain }}"
-          description: "The ACME client {{ $labels.client }} (owner {{ $labels.owner }}) should have renewed this certificate by now. Check the ACME client's log on its host. If the certificate is no longer needed, delete it."
+          description: "The ACME client {{ $labels.client }} (owner {{ $labels.owner }}) should have renewed this certificate by now. Check the ACME client's log on its host. If the client renews after a fixed number of days, as OPNsense and older versions of acme.sh do, shorten that interval. If the certificate is no longer needed, delete it."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#an-acme-client-has-not-renewed-its-certificate'
 
       - alert: CertificateRenewalCritical
