@@ -60,6 +60,9 @@ class SetupFlags:
     retry: bool = flag(
         "retry", False, "Continue the most recent setup or migration that is unfinished. Needs no enrollment token."
     )
+    no_wait: bool = flag(
+        "no-wait", False, "With --migrate: submit the proposal, and don't wait for its confirmation. --retry continues."
+    )
     force: bool = flag(
         "force",
         False,

@@ -61,10 +61,7 @@ def main(words: Sequence[str]) -> int:
             "acme-manager-client setup: --retry repeats the most recent setup with its server: run "
             "`acme-manager-client setup --retry` without --undo, --server and --pinned-key"
         )
-    if flags.migrate and (flags.undo or flags.retry):
-        exit_with_usage_error(
-            "acme-manager-client setup: --undo and --retry find a migration themselves: remove --migrate"
-        )
+    _reject_misplaced_migration_flags(flags)
     if flags.undo and flags.web_server:
         exit_with_usage_error(
             "acme-manager-client setup: --undo reverts the most recent setup, whichever web server it changed: remove "
@@ -81,6 +78,15 @@ def main(words: Sequence[str]) -> int:
             "and the target's flags, and add --dry-run to see the changes"
         )
     return run_and_print_errors(lambda: _set_up_host(flags))
+
+
+def _reject_misplaced_migration_flags(flags: SetupFlags) -> None:
+    if flags.migrate and (flags.undo or flags.retry):
+        exit_with_usage_error(
+            "acme-manager-client setup: --undo and --retry find a migration themselves: remove --migrate"
+        )
+    if flags.no_wait and not flags.migrate:
+        exit_with_usage_error("acme-manager-client setup: --no-wait applies only to --migrate: remove --no-wait")
 
 
 def _reject_flags_beside_separate_commands(flags: SetupFlags) -> None:

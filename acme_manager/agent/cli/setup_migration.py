@@ -59,6 +59,11 @@ def migrate_host(
     if flags.dry_run:
         _print_dry_run(session, status)
         return 0
+    if status.state is MigrationState.PROPOSED:
+        print(f"\nConfirm the proposal at {status.confirmation_url}\nor with `acme-manager host confirm {status.id}`.")
+        if flags.no_wait:
+            print(f"After the confirmation, run `{RETRY_COMMAND}`.")
+            return EXIT_NOT_SERVED
     status = _wait_for_confirmation(session, status)
     address_change = plan_server_address_change(session.host) if enrollment_token else None
     if address_change:
@@ -105,7 +110,6 @@ def _print_dry_run(session: MigrationSession, status: MigrationStatus) -> None:
 
 def _wait_for_confirmation(session: MigrationSession, status: MigrationStatus) -> MigrationStatus:
     if status.state is MigrationState.PROPOSED:
-        print(f"\nConfirm the proposal at {status.confirmation_url}\nor with `acme-manager host confirm {status.id}`.")
         print(f"Waiting for the confirmation. If you stop this command, continue with `{RETRY_COMMAND}`.", flush=True)
         status = session.client.wait_for_decision()
     if status.state is MigrationState.PROPOSED:

@@ -22,7 +22,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
-from acme_manager.agent.setup.sync.links import plan_site_links, write_site_links
+from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
 from acme_manager.agent.setup.sync.observation import compare_host_sites
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
@@ -86,19 +86,23 @@ def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> Sy
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :]))
     if flags.files_only:
-        result.has_changed |= _update_site_links(host.places, is_dry_run=flags.dry_run)
+        _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
     _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
     return result
 
 
-def _update_site_links(places: AgentInstallation, *, is_dry_run: bool) -> bool:
-    """Give each site the links to its certificate, and return True if a link was missing or outdated."""
+def _update_site_links(
+    places: AgentInstallation, options: SyncOptions, result: SyncResult, *, is_dry_run: bool
+) -> None:
+    """Give each site the links to its certificate, and add the sites to the result."""
     facts = HostFacts(places)
-    changes = plan_site_links(facts.common, compare_host_sites(facts, left_out_names=()), facts.installed_names)
+    comparison = compare_host_sites(facts, left_out_names=(), named=options.site_names)
+    changes = plan_site_links(facts.common, comparison, facts.installed_names)
     print_lines(f"Link {link} to {target}" if target else f"Remove {link}" for link, target in changes.items())
     if not is_dry_run:
         write_site_links(changes)
-    return bool(changes)
+    result.has_changed |= bool(changes)
+    result.linked_sites = list_linked_sites(facts.common, comparison, changes)
 
 
 def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:

@@ -103,5 +103,13 @@ def convert_to_json(result: SyncResult) -> Mapping[str, object]:
             {"subjects": list(notice.subjects), "message": notice.message, "is_failure": notice.is_failure}
             for notice in result.notices
         ],
+        "sites": [
+            {
+                "names": list(site.names),
+                "folders": {name: str(folder) for name, folder in site.folders.items()},
+                "other_files": list(map(str, site.other_files)),
+            }
+            for site in result.linked_sites
+        ],
         "proposal": {"id": proposal.id, "url": proposal.confirmation_url} if proposal else None,
     }

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+
+import attrs
 
 from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.sites import SiteStatus
 
 SITE_LINKS_FOLDER_NAME = "sites"
+_KEY_LINK_NAME = "privkey.pem"
+
+
+@attrs.frozen(kw_only=True)
+class LinkedSite:
+    """A site, the folder of each name that has links, and the site's certificates that the agent does not manage."""
+
+    names: Sequence[str]
+    folders: Mapping[str, Path]
+    other_files: Sequence[Path]
 
 
 def plan_site_links(
@@ -32,6 +45,29 @@ def plan_site_links(
     changes: dict[Path, Path | None] = {link: None for link, file in present.items() if file not in renewed_files}
     changes |= {link: file for link, file in targets.items() if present.get(link) != file}
     return changes
+
+
+def list_linked_sites(
+    common: CommonSection, comparison: SiteComparison, changes: Mapping[Path, Path | None]
+) -> Sequence[LinkedSite]:
+    """Return the existing sites, with the links that they have once `changes` are written."""
+    if common.certificate_dir is None:
+        return []
+    folder = common.certificate_dir / SITE_LINKS_FOLDER_NAME
+
+    def has_links(name: str) -> bool:
+        link = folder / name / _KEY_LINK_NAME
+        return changes[link] is not None if link in changes else link.exists()
+
+    return [
+        LinkedSite(
+            names=site.names,
+            folders={name: folder / name for name in site.names if has_links(name)},
+            other_files=site.foreign_files,
+        )
+        for site in comparison.sites
+        if site.status is not SiteStatus.REMOVED
+    ]
 
 
 def write_site_links(changes: Mapping[Path, Path | None]) -> None:
@@ -55,7 +91,7 @@ def _list_linked_files(common: CommonSection, identity: str) -> Mapping[str, Pat
     fullchain = paths.formats.get(CertificateFileFormat.FULLCHAIN)
     files = {
         "fullchain.pem": fullchain if fullchain and fullchain.exists() else paths.certificate,
-        "privkey.pem": paths.key,
+        _KEY_LINK_NAME: paths.key,
         "combined.pem": paths.formats.get(CertificateFileFormat.COMBINED),
     }
     return {name: file for name, file in files.items() if file and file.exists()}

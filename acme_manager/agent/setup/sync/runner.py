@@ -22,6 +22,7 @@ from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
+from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import find_open_proposal
 from acme_manager.agent.setup.sync.planning import plan_sync
@@ -40,6 +41,7 @@ class SyncResult:
     has_changed: bool = False
     proposal: MigrationStatus | None = None
     agent_problems: Sequence[str] = ()
+    linked_sites: Sequence[LinkedSite] = ()  # only with --files-only
 
     @property
     def is_complete(self) -> bool:

@@ -173,6 +173,14 @@ def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
     assert host.setup("--retry") == retry_code, host.output
 
 
+def test_no_wait_only_submits_the_proposal(host):
+    files = host.read_files()
+    assert (host.migrate("--no-wait"), host.read_files(), host.events) == (3, files, ["POST ", "POST "])
+    assert host.setup("--retry", "--no-wait") == 2
+    assert host.setup("--retry") == 0, host.output
+    host.expect_migrated(*NAMES)
+
+
 def test_dry_run_shows_the_edits_and_submits_nothing(host):
     files = host.read_files()
     assert (host.migrate("--dry-run"), host.read_files(), host.events) == (0, files, ["POST "])
