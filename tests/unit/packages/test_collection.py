@@ -187,9 +187,9 @@ def test_both_roles_specify_the_shared_variables_alike() -> None:
         assert name.startswith("server_") or agent_options[name] == option
 
 
-def test_guide_shows_the_example_inventory() -> None:
-    (inventory,) = (block.text for block in blocks("docs/installation/ansible.md") if block.language == "yaml")
-    assert yaml.safe_load(inventory) == read_yaml("examples/inventory.yml")
+def test_guide_shows_the_example_inventories() -> None:
+    shown = [yaml.safe_load(block.text) for block in blocks("docs/installation/ansible.md") if block.language == "yaml"]
+    assert shown == [read_yaml("examples/inventory.yml"), read_yaml("examples/sites-inventory.yml")]
 
 
 def test_agent_loads_the_generated_configuration_with_the_expected_identities(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from ansible.module_utils.basic import AnsibleModule
 
+EXIT_INCOMPLETE = 3  # of `acme-manager-client setup` and `sync`
 _COMMAND_TIMEOUT_SECONDS = 180
 
 

@@ -17,3 +17,7 @@ agent_reenroll: false
 agent_adopt: false
 agent_test_hooks: true
 agent_allow_certificate_removal: false
+agent_site_names: []
+agent_site_tasks: ""
+agent_prune_sites: false
+agent_issuer: ""

@@ -110,6 +110,26 @@ argument_specs:
         description: Accept that this play removes certificates that only another play or playbook has listed, or all certificates.
         type: bool
         default: false
+      agent_site_names:
+        description: For the entry point C(sites), all names of the sites that your templates render.
+        type: list
+        elements: str
+        default: []
+      agent_site_tasks:
+        description: For the entry point C(sites), the path of your task file that renders the sites and reloads the web server.
+        type: str
+        default: ""
+      agent_prune_sites:
+        description: For the entry point C(sites), also drop the names and certificates of removed sites.
+        type: bool
+        default: false
+      agent_issuer:
+        description: For the entry point C(sites), the issuer of a new host's certificates. Required if there are several issuers.
+        type: str
+        default: ""
+  sites:
+    short_description: Enroll a web host, and make its certificates follow the sites that your templates render
+    options: *options
   install:
     short_description: Install and enroll the agent, and wait until the certificate files exist
     options: *options

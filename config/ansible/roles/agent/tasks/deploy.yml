@@ -2,19 +2,8 @@
 - name: Check the list of certificates
   ansible.builtin.import_tasks: check_certificates.yml
 
-- name: Plan the package
-  ansible.builtin.import_role:
-    name: acme_manager.deploy.packages
-    tasks_from: plan
-  vars:
-    packages_names: [acme-manager-client]
-
-- name: Install the package
-  ansible.builtin.include_role:
-    name: acme_manager.deploy.packages
-  vars:
-    packages_names: [acme-manager-client]
-  when: packages_plan.file_patterns | length > 0
+- name: Install or upgrade the agent
+  ansible.builtin.import_tasks: package.yml
 
 - name: Validate the configuration
   acme_manager.deploy.service_config:

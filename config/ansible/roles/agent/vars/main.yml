@@ -50,3 +50,8 @@ _agent_changed_hooks: "{{ _agent_old_config | acme_manager.deploy.changed_hooks(
 
 _agent_play: "the play '{{ ansible_play_name }}' of {{ query('acme_manager.deploy.playbook_names') | join(' ') }}"
 _agent_old_plays: "{{ _agent_old_files.results[2].content | default('') | b64decode | from_yaml or {} }}"
+
+# The agent learns the other nodes from the server.
+_agent_enrollment_url: >-
+  {{ _agent_urls | first if agent_url else
+     'https://' ~ [_agent_node.item] | acme_manager.deploy.node_addresses(hostvars) | first | acme_manager.deploy.host_port(_agent_port) }}
