@@ -14,6 +14,7 @@ from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.site_changes.certificates import RETIRE_SITES_ADVICE, is_retired_by_sync
 from acme_manager.agent.state.matching import certificate_identity, find_read_only_identities, match_server_certificates
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import AgentStateFile, open_state_file
@@ -43,9 +44,12 @@ class KnownCertificates:
         """Raise InputRejected if a command would change the certificate of an `install` entry on the server."""
         for identity in find_read_only_identities(self.config, self.on_server):
             if identity in identities:
+                removal = "remove its services with `acme-manager-client service remove SERVICE`"
+                if is_retired_by_sync(self.config.certificates_by_identity.get(identity)):
+                    removal = RETIRE_SITES_ADVICE
                 raise InputRejected(
                     f"this host only installs {identity}: {command} the certificate on its page in the web UI. To take "
-                    "it off this host, remove its services with `acme-manager-client service remove SERVICE`"
+                    f"it off this host, {removal}"
                 )
 
     async def list_other_hosts_with(self, certificate: Certificate) -> Sequence[str]:

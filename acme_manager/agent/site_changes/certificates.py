@@ -24,7 +24,9 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
+RETIRE_SITES_ADVICE = f"remove its sites from the web server, and run `{SYNC_COMMAND}`"
 _WEB_SERVICE_NAMES = WEB_SERVER_PROGRAMS | {"apache"}
 
 
@@ -54,9 +56,20 @@ def read_managed_certificates(
 
 
 def _has_other_uses(configured: ConfiguredCertificate, evidence: CertificateEvidence) -> bool:
-    has_other_hook = bool(configured.post_cmd_run) and derive_service_name(configured) not in _WEB_SERVICE_NAMES
     has_other_port = any(port.program not in WEB_SERVER_PROGRAMS for port in evidence.ports.values())
-    return bool(configured.exports or configured.destinations) or has_other_hook or has_other_port
+    return _supplies_other_services(configured) or has_other_port
+
+
+def _supplies_other_services(configured: ConfiguredCertificate) -> bool:
+    has_other_hook = bool(configured.post_cmd_run) and derive_service_name(configured) not in _WEB_SERVICE_NAMES
+    return bool(configured.exports or configured.destinations) or has_other_hook
+
+
+def is_retired_by_sync(configured: ConfiguredCertificate | None) -> bool:
+    """Return True for an `install` entry that only reloads a web server, and so goes with its last site."""
+    return bool(
+        configured and configured.install and configured.post_cmd_run and not _supplies_other_services(configured)
+    )
 
 
 def _read_leaf(path: Path) -> LeafCertificate | None:

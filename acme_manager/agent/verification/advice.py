@@ -27,6 +27,7 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -209,17 +210,16 @@ def _advise_switch_from_other_file(
     observation: ServedCertificateObservation, installed: LeafCertificate, reload_instruction: str
 ) -> str:
     """Return the fix for a service that is configured with another file. A restored site has also lost its route."""
-    if observation.has_install_command:
-        name = observation.identity.rpartition("/")[2]
-        install = f"run `acme-manager host add {quote(name)}`, and the printed command on this host"
-        missing = sorted(other for other in observation.leaf.names if not is_name_covered(installed.names, other))
-        if missing and shares_name(observation.leaf, installed):  # a report has no room for further sentences
-            domains = " --add-domain ".join(map(quote, missing))
-            update = f"acme-manager certificate update {quote(name)} --add-domain {domains}"
-            return f"unless the additional names are unused, run `{update}`. Then {install}"
+    if observation.sync_command:
         return (
-            f"{install}. That command switches the site from {observation.other_file}. Copy its changes into any "
-            "template of the site"
+            f"run `{observation.sync_command}` on this host. That command switches the site from "
+            f"{observation.other_file}. Copy its changes into any template of the site"
+        )
+    missing = sorted(name for name in observation.leaf.names if not is_name_covered(installed.names, name))
+    if missing and shares_name(observation.leaf, installed):  # a report has no room for further sentences
+        return (
+            f"add {format_truncated_name_list(missing)} to the certificate, unless no longer needed. Then configure "
+            f"the service to use the files in {observation.folder}, and {reload_instruction}"
         )
     return (
         f"{_USE_FILES_IN} {observation.folder} instead of {observation.other_file}, then {reload_instruction}. "
@@ -234,9 +234,12 @@ def _get_final_step(observation: ServedCertificateObservation) -> str:
 def _describe_foreign_certificate(observation: ServedCertificateObservation, installed: LeafCertificate) -> str:
     served = observation.leaf
     if not is_name_covered(installed.names, observation.name):
+        restore = "Add the name to the certificate again"
+        if observation.sync_command:
+            restore = f"Run `{observation.sync_command}` on this host to add the name again"
         return (
             f"{observation.listener} still has a site for {observation.name}, but {REMOVED_NAME_ERROR}, "
-            "so clients get a hostname mismatch. Add the name to the certificate again, or give the "
+            f"so clients get a hostname mismatch. {restore}, or give the "
             "site another certificate. If the name is retired, remove the name from the service's configuration"
         )
     if observation.shadowing:
@@ -251,6 +254,9 @@ def _describe_foreign_certificate(observation: ServedCertificateObservation, ins
             f"{observation.folder}, and reload the service"
         )
     advice = f"{_USE_FILES_IN} {observation.folder}, and reload the service. {_get_final_step(observation)}"
+    if observation.sync_command and observation.site_match is SiteMatch.LISTED:
+        # The site may have a purchased certificate for other names.
+        advice = f"run `{SYNC_COMMAND} {quote(observation.name)}` on this host"
     if not is_name_covered(served.names, observation.name):
         description = f"the certificate of {format_truncated_name_list(sorted(served.names))}"
         if observation.listener.program == "haproxy":

@@ -6,6 +6,7 @@ A wrong guess would restart a healthy service. So an ambiguous port counts for t
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from acme_manager.agent.verification.old_clients import OldClientLeaf
 from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import parse_check_ports
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 
 
 def assign_listeners(
@@ -67,30 +69,31 @@ def add_export_folders(
     return list(map(add_folder, observations))
 
 
-def add_old_file_facts(
+def add_advice_facts(
     services: Sequence[LocalService],
     observations: Sequence[ServedCertificateObservation],
     old_leaves: Sequence[OldClientLeaf],
 ) -> Sequence[ServedCertificateObservation]:
-    """Return the observations with what the advice says about a service that is configured with another file."""
+    """Return the observations with the other ACME client of a wrong certificate, and the `sync` that is the fix."""
     is_installed_entry = bool(services) and bool(services[0].certificate.install)
 
     def add_facts(observation: ServedCertificateObservation) -> ServedCertificateObservation:
-        if not observation.other_file:
+        if observation.is_current:
             return observation
         listener = observation.listener
         is_local_web_server = listener.program in WEB_SERVER_PROGRAMS and not listener.service.container
-        # The install command switches no site that has only other names.
+        # `sync` changes no site that has only other names.
         is_switchable = is_local_web_server and observation.site_match is not SiteMatch.OTHER_SITE
-        stopped_clients = (
-            old.client
-            for old in old_leaves
-            if old.is_renewed is False and old.leaf.fingerprint == observation.leaf.fingerprint
-        )
+        origins = [
+            old for old in old_leaves if observation.other_file and old.leaf.fingerprint == observation.leaf.fingerprint
+        ]
+        command = SYNC_COMMAND
+        if observation.other_file and not origins:  # a site with a purchased certificate has to be named
+            command += f" {quote(observation.name)}"
         return replace(
             observation,
-            stopped_client=next(stopped_clients, ""),
-            has_install_command=is_installed_entry and is_switchable and not observation.has_export_hook,
+            stopped_client=next((old.client for old in origins if old.is_renewed is False), ""),
+            sync_command=command if is_installed_entry and is_switchable and not observation.has_export_hook else "",
         )
 
     return list(map(add_facts, observations))

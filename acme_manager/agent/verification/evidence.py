@@ -19,6 +19,7 @@ from acme_manager.agent.verification.probe import TlsProbeResult, make_unverifie
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 
@@ -183,16 +184,19 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
 
     def _describe_lost_sites(self) -> TlsProbeResult | None:
         """Return the failure for the sites that have lost their TLS settings; None if there are none."""
-        names_by_site = defaultdict[tuple[str, str], set[str]](set)
-        for port in self.ports.values():
+        names_by_site = defaultdict[tuple[str, str, str], set[str]](set)
+        for endpoint, port in self.ports.items():
+            fix = f"run `{SYNC_COMMAND}` on this host"
+            if CONTAINER_SEPARATOR in endpoint:
+                fix = f"restore the settings and reload {port.program}"
             for name in port.lost_sites.keys() - self.left_out_names:
-                names_by_site[port.program, port.lost_sites[name]].add(name)
+                names_by_site[port.program, port.lost_sites[name], fix].add(name)
         faults = []
-        for (program, file), names in sorted(names_by_site.items()):
+        for (program, file, fix), names in sorted(names_by_site.items()):
             message = (
                 f"{program} no longer serves HTTPS for {format_truncated_name_list(sorted(names))}, because the site "
-                f"in {file} has no TLS settings: restore the settings and reload {program}, or run a new install "
-                "command. If a deployment tool writes that file, add the settings to the tool's copy. If HTTPS was "
+                f"in {file} has no TLS settings: {fix}. "
+                "If a deployment tool writes that file, add the settings to the tool's copy. If HTTPS was "
                 f"turned off on purpose, {_FORGET_PORTS_ADVICE}"
             )
             has_open_port = any(names & port.lost_sites.keys() for port in self.ports.values() if not port.is_closed)

@@ -48,7 +48,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     has_export_hook: bool = False  # `folder` is an export that has its own reload command
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
     stopped_client: str = ""  # the ACME client that has obtained `other_file`, and no longer renews the file
-    has_install_command: bool = False  # an install command can switch the site from `other_file`
+    sync_command: str = ""  # that corrects the site; empty if `sync` can't
 
     @property
     def needs_reload(self) -> bool:

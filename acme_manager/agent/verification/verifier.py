@@ -34,7 +34,7 @@ from acme_manager.agent.verification.advice import (
     combine_observations_into_result,
     get_reload_instruction,
 )
-from acme_manager.agent.verification.attribution import add_export_folders, add_old_file_facts
+from acme_manager.agent.verification.attribution import add_advice_facts, add_export_folders
 from acme_manager.agent.verification.boot import Boot, read_current_boot
 from acme_manager.agent.verification.coverage import CoverageGap, GapKind, find_left_out_gaps, select_unserved_names
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence
@@ -268,7 +268,7 @@ class DeploymentVerifier:
         advised = {}
         for identity, observed in observations.items():
             services = findings.services.get(identity, ())
-            advised[identity] = add_old_file_facts(
+            advised[identity] = add_advice_facts(
                 services, add_export_folders(services, observed), self._old_client_leaves
             )
         findings.observations = advised

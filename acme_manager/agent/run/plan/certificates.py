@@ -28,6 +28,7 @@ from acme_manager.agent.run.plan.model import (
     PlannedStep,
     StepAction,
 )
+from acme_manager.agent.site_changes.certificates import RETIRE_SITES_ADVICE, is_retired_by_sync
 from acme_manager.agent.state.matching import has_server_version_regressed
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -53,9 +54,12 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
     if configured and configured.device_key:
         return None
     if server_certificate is None and subject.entry:
+        retirement = format_retirement_advice(subject.identity)
+        if is_retired_by_sync(configured):
+            retirement = f"To retire the certificate on this host, {RETIRE_SITES_ADVICE}"
         return subject.make_blocked_step(
-            f"{NO_LONGER_ON_SERVER_REASON}. {format_retirement_advice(subject.identity)}. To resume renewals, "
-            "restore a deleted certificate, or run the install command from `acme-manager host add CERTIFICATE` here",
+            f"{NO_LONGER_ON_SERVER_REASON}. {retirement}. To resume renewals, restore a deleted certificate, or run "
+            "the install command from `acme-manager host add CERTIFICATE` here",
             ManualStepCode.NOT_LISTED,
         )
     if server_certificate is None and is_install_entry:

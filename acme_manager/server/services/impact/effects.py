@@ -7,6 +7,7 @@ from functools import cache
 
 import attrs
 
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.impact.model import ImpactAction
@@ -140,9 +141,9 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         Relation.HOST_HAS_CERTIFICATE: {
             **_LOST_VERSION,
             _DELETE: Outage(
-                "The agent keeps the installed files, and requests no new certificate. Once no service uses the files, "
-                "run `acme-manager-client delete NAME --remove-entry` on the host. For a site that you have removed, "
-                "run `sudo acme-manager-client sync` instead.",
+                "The agent keeps the installed files, and requests no new certificate. To retire a site, remove the "
+                f"site from the web server, and run `{SYNC_COMMAND}` on the host. For any other service, run "
+                "`acme-manager-client delete NAME --remove-entry` there once the service no longer uses the files.",
                 recovery="The agent will request a new certificate while its token is valid.",
             ),
             ImpactAction.TRANSFER: Outage(

@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from acme_manager.agent.cli.status import show_status
+from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.site_changes import monitor
@@ -18,6 +19,7 @@ from acme_manager.agent.verification import name_lookup, services, verifier, web
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
 from acme_manager.agent.web_config.model import ServerSites
 from acme_manager.agent.web_config.nginx import read_nginx_sites
+from acme_manager.common.errors import InputRejected
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.hosts.sync import SYNC_COMMAND
@@ -158,3 +160,25 @@ async def test_status_names_sync_and_fails_only_for_an_uncovered_name(web: WebHo
     assert exit_code == INCOMPLETE
     assert "web: a site uses this certificate for shop.test" in output
     assert not get_history_path(web.host.certificates).exists()
+
+
+async def test_name_that_was_removed_on_the_server_gets_sync_as_the_fix(web: WebHost) -> None:
+    await web.report()
+    csr = build_base64_csr(web.host.text("web.key"), "a.test", "")
+    await web.host.server.update_certificate({"name": "web", "domain": "a.test", "issuer": "ca", "csr": csr})
+    await web.report()
+    (fault,) = web.host.server.reports[-1]["certificates"][0]["served"]["faults"]
+    assert (fault["code"], fault["has_fix"]) == ("name_removed", True)
+    assert f"Run `{SYNC_COMMAND}` on this host to add the name again" in fault["message"]
+
+
+async def test_sync_is_the_only_command_that_is_advised_for_retiring_a_site(web: WebHost) -> None:
+    web.host.configure({"install": "web", "post_cmd_run": "systemctl reload nginx"})
+    advice = f"remove its sites from the web server, and run `{SYNC_COMMAND}`"
+    with pytest.raises(InputRejected, match=advice):
+        await web.host.delete("web")
+    del web.host.server.stored["web"]
+    await web.report()
+    (step,) = [step for step in web.host.server.reports[-1]["undone"] if "To retire" in step]
+    assert advice in step
+    assert "--remove-entry" not in step

@@ -17,6 +17,7 @@ from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate
 
@@ -101,6 +102,7 @@ async def test_overwritten_site_fails_from_the_reload_until_the_repair(web, prog
     for days_later in (0, 31):
         message = await web.verify(days_later)
         assert f"{LOST}, because the site in {web.file}" in message
+        assert f"run `{SYNC_COMMAND}` on this host" in message
         assert f"start {program}" not in message
     await web.deploy(domain=domain)
 

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 from acme_manager.agent.host import service_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import old_clients, services, verifier
-from acme_manager.agent.verification.attribution import add_old_file_facts
+from acme_manager.agent.verification.attribution import add_advice_facts
 from acme_manager.agent.verification.observations import ServedCertificateObservation
 from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate, pem
 
@@ -115,19 +116,17 @@ async def test_site_that_returns_to_the_old_files_gets_the_fix(host, write, monk
     message = await find_fault()
     assert f"use the files in {host.certificates} instead of /" in message
     assert "Nothing renews" not in message
+    served = replace(served, names=type(served.names)([NAME, "shop.example.com"]))  # as after `certbot --expand`
+    assert "add shop.example.com to the certificate, unless no longer needed" in await find_fault()
     write(RENEWAL, "[renewalparams]\nautorenew = False\n")
     host.configure({"install": f"ca/{NAME}"})
     message = await find_fault()
     assert "Nothing renews that certificate, because certbot's renewal is stopped" in message
-    assert f"run `acme-manager host add {NAME}`" in message
-    assert "--add-domain" not in message
-    served = replace(served, names=type(served.names)([NAME, "shop.example.com"]))  # as after `certbot --expand`
-    message = await find_fault()
-    assert 0 < message.find(f"update {NAME} --add-domain shop.example.com`") < message.find("host add")
+    assert f"run `{SYNC_COMMAND}` on this host" in message
 
 
 @pytest.mark.parametrize("site_match", SiteMatch)
-def test_install_command_is_not_advised_for_a_site_of_other_names(site_match) -> None:
+def test_sync_names_a_site_with_an_unknown_file_unless_the_site_is_for_other_names(site_match) -> None:
     observation = ServedCertificateObservation(
         identity=f"ca/{NAME}",
         listener=TcpListener(LocalServiceId(session=1), "apache2", "0.0.0.0", 8448, frozenset()),
@@ -138,5 +137,5 @@ def test_install_command_is_not_advised_for_a_site_of_other_names(site_match) ->
         site_match=site_match,
         other_file=LIVE,
     )
-    (advised,) = add_old_file_facts([Mock()], [observation], [])
-    assert advised.has_install_command == (site_match is not SiteMatch.OTHER_SITE)
+    (advised,) = add_advice_facts([Mock()], [observation], [])
+    assert advised.sync_command == ("" if site_match is SiteMatch.OTHER_SITE else f"{SYNC_COMMAND} {NAME}")
