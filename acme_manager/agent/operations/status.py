@@ -28,8 +28,7 @@ from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, list_tlsa_record_names, parse_check_ports
-from acme_manager.domain.hosts.sites import SiteStatus
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 

@@ -24,7 +24,7 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 RETIRE_SITES_ADVICE = f"remove its sites from the web server, and run `{SYNC_COMMAND}`"
 _WEB_SERVICE_NAMES = WEB_SERVER_PROGRAMS | {"apache"}

@@ -27,7 +27,7 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time

@@ -17,7 +17,7 @@ from acme_manager.agent.verification.old_clients import OldClientLeaf
 from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import parse_check_ports
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 
 def assign_listeners(

@@ -19,7 +19,7 @@ from acme_manager.agent.verification.probe import TlsProbeResult, make_unverifie
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.domain.dane import HTTPS_PORT, parse_check_ports
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 

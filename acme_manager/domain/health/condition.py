@@ -226,6 +226,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     hosts_with_removed_names: Sequence[str] = ()  # the hosts with a site whose name the certificate no longer has
     removed_names: Sequence[str] = ()  # the names of such sites on the first of these hosts
     never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
+    hosts_with_removed_site: Sequence[str] = ()  # the hosts that have the certificate only for a site that is gone
     endpoint_evidence: EndpointEvidence = EndpointEvidence.NONE
     downloads: Sequence[DownloadStatus] = ()
     client_activity: ClientActivity | None = None  # set once an ACME client should renew

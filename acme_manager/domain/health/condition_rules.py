@@ -29,6 +29,7 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
@@ -565,6 +566,18 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
     return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
 
 
+def _check_sites_removed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+    if not inputs.hosts_with_removed_site or len(inputs.hosts_with_removed_site) < sum(map(len, inputs.hosts.values())):
+        return None
+    hosts = _format_host_names([inputs.hosts_with_removed_site])
+    return CertificateCondition(
+        code=ConditionCode.UNSEEN,
+        severity=Severity.QUIET,
+        sentence=f"The certificate is still installed on {hosts}, but its site was removed.",
+        steps=(AdviceStep("Retire the certificate on the host", command=SYNC_COMMAND),),
+    )
+
+
 def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> CertificateCondition:
     renewal_note = (
         "An ACME client renews this certificate." if inputs.has_acme_client else "It will be renewed automatically."
@@ -623,6 +636,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_renewal_due,
     _check_expiry_unknown,
     _check_renewal_paused,
+    _check_sites_removed,
     _check_deployment_in_progress,
     _build_healthy_condition,
 )

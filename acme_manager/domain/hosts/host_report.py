@@ -20,7 +20,13 @@ from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceF
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
 from acme_manager.domain.hosts.machine_id import validate_machine_id
-from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, MAX_SITE_NAMES, ReportedSite, sort_sites_by_urgency
+from acme_manager.domain.hosts.sites import (
+    MAX_REPORTED_SITES,
+    MAX_SITE_NAMES,
+    ReportedSite,
+    SiteStatus,
+    sort_sites_by_urgency,
+)
 
 MAX_REPORTED_CERTIFICATES = 1000
 MAX_REASON_CHARACTERS = 500
@@ -323,6 +329,13 @@ class AgentHostReport:
         ordered = sort_sites_by_urgency(map(_fit_site, sites))
         reported = tuple(ordered[:MAX_REPORTED_SITES])
         return attrs.evolve(self, sites=reported, omitted_sites=len(ordered) - len(reported))
+
+    def is_site_removed(self, installed: InstalledCertificate) -> bool:
+        """Return True if the agent reports that a certificate's last site is gone."""
+        certificate_id = installed.id_without_owner
+        return any(
+            site.status == SiteStatus.REMOVED and site.certificate == certificate_id for site in self.sites or ()
+        )
 
     def without_sites(self) -> AgentHostReport:
         """Return the report as a release before format 37 knows it, where the sites are unknown."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import attrs
 
+SYNC_COMMAND = "sudo acme-manager-client sync"
 MAX_REPORTED_SITES = 500
 MAX_SITE_NAMES = 100  # in each list of one site
 

@@ -7,7 +7,7 @@ from functools import cache
 
 import attrs
 
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.impact.model import ImpactAction

@@ -20,6 +20,7 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_outdated: bool = False  # has an old certificate installed
     is_not_served: bool = False  # was checked, and does not serve what it should
     is_never_delivered: bool = False  # a destination whose first delivery has failed
+    is_site_removed: bool = False  # the files are still installed, until `sync` removes them
     has_revoked_version: bool = False  # has installed or serves an earlier version that is revoked
     has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
     has_leaked_version: bool = False  # the same for an earlier version whose key is compromised
@@ -45,6 +46,7 @@ def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
         "unknown": deployment.is_unknown,
         "outdated": deployment.is_outdated,
         "not served": deployment.is_not_served,
+        "site removed": deployment.is_site_removed,
         "revoked": deployment.has_revoked_version,
         "untrusted": deployment.has_untrusted_version,
         "leaked": deployment.has_leaked_version,
@@ -144,6 +146,11 @@ class DeploymentTotals:
         """The removed names that the first of `hosts_with_removed_names` reports."""
         deployments = self._by_problem.get("removed names")
         return deployments[0].removed_names if deployments else ()
+
+    @property
+    def hosts_with_removed_site(self) -> Sequence[str]:
+        """The sorted names of the hosts that have the certificate only for a site that is gone."""
+        return self._by_problem.sort_keys.get("site removed", ())
 
     @property
     def never_delivered(self) -> Sequence[str]:

@@ -410,6 +410,7 @@ class HostReportRegistry:
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
             is_not_served=status is not HostDeploymentStatus.ARRIVING and self.is_not_served(installed, certificate),
             is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
+            is_site_removed=status is HostDeploymentStatus.INSTALLED and host.report.is_site_removed(installed),
             has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
             has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
             has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),

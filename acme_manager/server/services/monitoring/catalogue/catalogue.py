@@ -334,6 +334,7 @@ class CatalogueRowCache:
             hosts_with_removed_names=deployments.hosts_with_removed_names,
             removed_names=deployments.removed_names,
             never_delivered=deployments.never_delivered if has_outdated_hosts else (),
+            hosts_with_removed_site=deployments.hosts_with_removed_site,
             endpoint_evidence=self.health.endpoint_verifier(certificate),
             downloads=self._downloads.list_statuses(certificate, now),
             client_activity=self._acme_orders.judge(certificate, now),

@@ -17,7 +17,8 @@ from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOpe
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.condition_rules import list_conditions
-from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, ReportedSite, SiteStatus
 from acme_manager.server.services.monitoring.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
 from acme_manager.server.services.monitoring.catalogue.views import CatalogueQuery
 from tests.unit.server.services.harness import NOW
@@ -346,3 +347,17 @@ async def test_catalogue_is_built_on_first_use_and_then_updated_in_the_backgroun
                 ConditionCode.EXPIRED,
             ]
             nursery.cancel_scope.cancel()
+
+
+async def test_new_certificate_whose_site_was_removed_is_not_deploying() -> None:
+    new = certificate("a.example", age=0)
+    installed = InstalledCertificate(issuer="le", domain=new.domain, fingerprint=new.fingerprint)
+    site = ReportedSite(names=(new.domain,), status=SiteStatus.REMOVED, certificate="le/a.example")
+    with open_catalogue(new) as shelf:
+        shelf.report("alice", "web-1", installed)
+        assert (await shelf.catalogue.get_entry(new.id)).condition.code is ConditionCode.ARRIVING
+        shelf.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,), sites=(site,)))
+        condition = (await shelf.catalogue.get_entry(new.id)).condition
+        assert (condition.code, condition.steps[0].command) == (ConditionCode.UNSEEN, SYNC_COMMAND)
+        shelf.report("alice", "web-2", installed)
+        assert (await shelf.catalogue.get_entry(new.id)).condition.code is ConditionCode.ARRIVING
