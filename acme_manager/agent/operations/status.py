@@ -105,7 +105,7 @@ def _describe_uncovered_names(
     failing_names = {
         name for result in verification.results.values() for fault in result.faults for name in fault.sites
     }
-    names_by_identity = defaultdict(list)
+    names_by_identity = defaultdict[str, list[str]](list)
     for site in comparison.sites if comparison else ():
         names_by_identity[site.identity] += [name for name in site.uncovered_names if name not in failing_names]
     return {
