@@ -110,7 +110,7 @@ def _list_host_blocks(web_servers: WebServers, reader: CertificateFileReader) ->
 
 
 async def _omit_names_without_visitors(comparison: SiteComparison) -> SiteComparison:
-    """Return the comparison without the uncovered names that no visitor requests here, because those names harm nobody."""
+    """Return the comparison without the uncovered names that no visitor requests here, and that so harm nobody."""
     affected = {site.identity for site in comparison.sites if site.uncovered_names}
     names_by_identity = defaultdict[str, tuple[set[str], set[str]]](lambda: (set(), set()))
     for site in comparison.sites:
