@@ -138,7 +138,7 @@ def add_crl_expiry_to_row(row: StatusRow, crl: InstalledCrl | None, now: datetim
     """Return the row of an issuer's trust files with the expiry of its CRL; any other row is unchanged."""
     if crl is None:
         return row
-    severity = _rate_expiry(ValidityPeriod(datetime.fromisoformat(crl.this_update), crl.expires_at), now)
+    severity = _rate_expiry(ValidityPeriod(crl.issued_at, crl.expires_at), now)
     return replace(row, installed="yes", days_left=_days_until(crl.expires_at, now), expiry_severity=severity)
 
 

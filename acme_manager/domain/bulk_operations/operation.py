@@ -29,7 +29,6 @@ from acme_manager.domain.certificates.issued import (
 )
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, encryption_to_key_type
 from acme_manager.domain.certificates.labels import LabelFilter, matches_label_filter, parse_label_filter
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.limits.sizes import MAX_SELECTION_BYTES, count_utf8_bytes
 from acme_manager.domain.renewal.directive import NO_REQUIREMENTS, RenewalRequirements
 from acme_manager.domain.renewal.plan import (
@@ -101,7 +100,7 @@ class CertificateSelector:
             (not keys or certificate.key in keys)
             and (not issuers or not issuers.isdisjoint((certificate.next_issuer, certificate.actual_issuer)))
             and (not owners or certificate.owner in owners)
-            and (not serials or normalize_serial(certificate.serial) in serials)
+            and (not serials or certificate.serial_number in serials)
             and (not self.key_types or get_key_type(certificate) in self.key_types)
             and (not self.labels or matches_label_filter(split_labels(certificate.labels), self._label_filter))
             and (not self.names or self._matches_name_pattern(certificate))

@@ -26,6 +26,7 @@ from acme_manager.domain.certificates.names import (
     parse_identifier,
     parse_san,
 )
+from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import (
     MAX_CSR_BYTES,
@@ -187,6 +188,11 @@ class Certificate(
         """The reference to this certificate, with its permanent identity."""
         uid = resolve_uid(ObjectKind.CERTIFICATE, self.key, self.uid)
         return Ref(kind=ObjectKind.CERTIFICATE, name=self.key, uid=uid, owner=self.owner)
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
 
     @property
     def csr(self) -> str:

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate, split_chain
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.limits.sizes import KIB
 from acme_manager.domain.times import format_go_time, from_unix_milliseconds, to_unix_milliseconds
 
@@ -154,7 +153,7 @@ def find_previous_serials_in_use(certificate: Certificate, now: int) -> Abstract
 def list_current_and_previous_serials(certificate: Certificate) -> Sequence[str]:
     """Return the serial numbers of all certificates of a record, the current one first, without leading zeros."""
     serials = (
-        normalize_serial(certificate.serial),
+        certificate.serial_number,
         *(previous.serial for previous in iter_previous_certificates(certificate)),
     )
     return [serial for serial in serials if serial]
@@ -204,7 +203,7 @@ def find_record_renewed_by_order(
             return candidate
     if replaced is None or replaced.acme_account != order.account:
         return None
-    serials_in_use = find_previous_serials_in_use(replaced, now) | {normalize_serial(replaced.serial)}
+    serials_in_use = find_previous_serials_in_use(replaced, now) | {replaced.serial_number}
     is_only_user = serials_in_use == {order.replaces}
     return replaced if is_only_user and order.names & collect_certificate_names(replaced.domain, replaced.san) else None
 

@@ -12,7 +12,6 @@ import msgspec
 
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
 from acme_manager.domain.renewal.plan import ValidityPeriod
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
@@ -62,7 +61,7 @@ def evaluate_download(
     """Return the state of a download. A person is reminded at the renewal, and a script first gets time to fetch."""
     key_copy = deployment.key_copy
     if key_copy is None:
-        is_current = deployment.serial == normalize_serial(certificate.serial)
+        is_current = deployment.serial == certificate.serial_number
         return DownloadStatus(deployment=deployment, state=CopyState.CURRENT if is_current else CopyState.EARLIER)
     expiry = key_copy.expiry
     renewal_time = key_copy.find_renewal_time(certificate)

@@ -10,7 +10,6 @@ import msgspec
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 
@@ -45,7 +44,7 @@ class KeyCopy(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
 
     def find_renewal_time(self, certificate: Certificate) -> int | None:
         """Return when the version got a successor; None if it has none, which a restore can also cause."""
-        if self.serial == normalize_serial(certificate.serial) or self.issued_at > certificate.issued_at:
+        if self.serial == certificate.serial_number or self.issued_at > certificate.issued_at:
             return None
         issue_times = (previous.issued_at for previous in iter_previous_certificates(certificate))
         return min((time for time in issue_times if time > self.issued_at), default=certificate.issued_at)
@@ -72,7 +71,7 @@ def build_key_copy(version: Certificate, downloaded_at: int, place: str = "", en
     if validity is None:
         return None
     return KeyCopy(
-        serial=normalize_serial(version.serial),
+        serial=version.serial_number,
         issued_at=version.issued_at,
         expires_at=to_unix_milliseconds(validity.end),
         first_download_at=downloaded_at,

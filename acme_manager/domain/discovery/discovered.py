@@ -24,7 +24,6 @@ from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
 from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS
 from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
@@ -356,7 +355,7 @@ def classify_discovered_certificate(
         is_in_use = any(record.served or record.program for record in records)
         return DiscoveredCertificateStatus.OUTDATED if is_in_use else DiscoveredCertificateStatus.MANAGED
     if managed is not None:
-        is_current = normalize_serial(managed.serial) == records[0].serial
+        is_current = managed.serial_number == records[0].serial
         # Hosts get a day, or until the expiry.
         grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
         is_served_late = bool(served_times) and max(served_times) > grace_end

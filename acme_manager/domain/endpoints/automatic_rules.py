@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.verdict import VerdictCode
 from acme_manager.domain.endpoints.address_policy import is_lan_address
 from acme_manager.domain.endpoints.certificate_rules import ServedChain
@@ -109,7 +108,7 @@ def is_reported_by_host(code: str, status: EndpointStatus, installed: InstalledC
         status.endpoint.host in probe.failing_sites
     ):
         return True
-    return {served.serial for served in status.state.certificates} == {normalize_serial(probe.serial)}
+    return {served.serial for served in status.state.certificates} == {probe.serial_number}
 
 
 def _skip_spare_addresses(previous: EndpointState, addresses: Sequence[AddressResult]) -> Sequence[AddressResult]:

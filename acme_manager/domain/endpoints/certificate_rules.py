@@ -11,7 +11,6 @@ from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.endpoints.state import MISSING_CERTIFICATE_PREFIX, EndpointProblem, EndpointProblemCode
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
@@ -54,7 +53,7 @@ class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
 
 def has_current_serial(certificate: Certificate, serial: str) -> bool:
     """Return True if a serial number, in lower-case hex, is that of the certificate's current version."""
-    return normalize_serial(certificate.serial) == serial
+    return certificate.serial_number == serial
 
 
 def find_certificate_problems(served: ServedChain, now: datetime, *, allow_untrusted: bool) -> list[EndpointProblem]:

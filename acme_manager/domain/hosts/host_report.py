@@ -15,6 +15,7 @@ from cattrs.gen import make_dict_unstructure_fn
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.alerts.runbook import load_runbook_entries
+from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
@@ -120,7 +121,17 @@ class ServedCertificateProbe:
     @property
     def end(self) -> datetime | None:
         """When the presented certificate expires; None if unknown."""
-        return datetime.fromisoformat(self.not_after) if self.not_after else None
+        return _parse_reported_time(self.not_after)
+
+    @property
+    def probe_time(self) -> datetime | None:
+        """When the agent has probed the service; None if unknown."""
+        return _parse_reported_time(self.at)
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
 
 
 @attrs.frozen(kw_only=True)
@@ -147,6 +158,11 @@ class OldClientCertificate:
     client: str = ""
     serial: str = ""
     renews: bool = False
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
 
 
 @attrs.frozen(kw_only=True)
@@ -208,7 +224,7 @@ class InstalledCertificate:
     @property
     def end(self) -> datetime | None:
         """When the installed certificate expires; None if unknown."""
-        return datetime.fromisoformat(self.not_after) if self.not_after else None
+        return _parse_reported_time(self.not_after)
 
     @property
     def expiry_in_use(self) -> datetime | None:
@@ -270,6 +286,16 @@ class InstalledCertificate:
         identity = self.id_without_owner
         return any(step.code == ManualStepCode.OLDER_VERSION and step.certificate == identity for step in steps)
 
+    @property
+    def installation_time(self) -> datetime | None:
+        """When the agent has installed the certificate; None if unknown."""
+        return _parse_reported_time(self.installed_at)
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
+
 
 @attrs.frozen(kw_only=True)
 class UnmanagedCertificate:
@@ -282,6 +308,16 @@ class UnmanagedCertificate:
     serial: str = ""
     not_after: str = ""
     service: str = ""
+
+    @property
+    def end(self) -> datetime | None:
+        """When the certificate expires; None if unknown."""
+        return _parse_reported_time(self.not_after)
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
 
 
 @attrs.frozen(kw_only=True)
@@ -591,6 +627,11 @@ def _validate_text_fields(path: str, texts: Mapping[str, str]) -> Iterable[Valid
             yield ValidationError(
                 path + field, f"'{path}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)"
             )
+
+
+def _parse_reported_time(text: str) -> datetime | None:
+    """Parse an optional time of a validated report."""
+    return datetime.fromisoformat(text) if text else None
 
 
 def _is_rfc3339_time(text: str) -> bool:

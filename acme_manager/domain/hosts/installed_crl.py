@@ -31,6 +31,11 @@ class InstalledCrl:
     update_failed: bool = False
 
     @property
+    def issued_at(self) -> datetime:
+        """The time at which the CA has signed the CRL."""
+        return datetime.fromisoformat(self.this_update)
+
+    @property
     def expires_at(self) -> datetime:
         """The time from which services that use the CRL refuse all clients."""
         return datetime.fromisoformat(self.next_update).astimezone(UTC)

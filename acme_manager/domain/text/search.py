@@ -110,7 +110,7 @@ def _list_number_readings(text: str) -> Sequence[str]:
     is_marked = label_count or number.startswith("0x") or ":" in number
     if not _WHOLE_NUMBER.fullmatch(number) or not (is_marked or len(number) >= _MIN_UNLABELED_NUMBER_CHARACTERS):
         return []
-    readings = [normalize_serial(re.sub(r"[\s-]", "", number))]
+    readings: list[str] = [normalize_serial(re.sub(r"[\s-]", "", number))]
     if _DECIMAL.fullmatch(number):
         readings.append(f"{int(number):x}")
     return [reading for reading in readings if reading]

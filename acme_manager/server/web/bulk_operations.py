@@ -29,7 +29,6 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.key_labels import format_key_type
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import LabelParams, OperationParams, RevocationReason, parse_revocation_reason
@@ -189,7 +188,7 @@ async def describe_certificate_selection(
     titles = dict[str, str]()
     checkpoints = PeriodicYielder()
     for certificate in certificates if listed_serials else ():
-        serial = normalize_serial(certificate.serial)
+        serial = certificate.serial_number
         if serial in listed_serials:
             titles[serial] = format_certificate_title(certificate)
         await checkpoints.yield_if_due()

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from acme_manager.common.util.paging import Page, PageRequest, SortKey, select_page
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_host_page_url
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
 from acme_manager.domain.endpoints.status import HOST_ONLY_LABEL, EndpointStatus
@@ -44,7 +43,7 @@ class DeploymentRow(msgspec.Struct, frozen=True, kw_only=True):
 
     def has_current_version(self, certificate: Certificate) -> bool:
         """Return True if the place has the certificate's current version."""
-        return self.deployment.serial == normalize_serial(certificate.serial)
+        return self.deployment.serial == certificate.serial_number
 
 
 async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: PageRequest) -> Page[DeploymentRow]:

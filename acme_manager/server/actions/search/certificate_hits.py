@@ -118,7 +118,7 @@ def build_discovered_hit(viewer: Viewer, entry: DiscoveryEntry) -> SearchHit:
 def holds_version(installed: InstalledCertificate, identifiers: AbstractSet[str]) -> bool:
     """Return True if a host has installed, or serves, a version with one of these normalized identifiers."""
     return any(
-        normalize_serial(copy.serial) in identifiers or normalize_serial(copy.fingerprint) in identifiers
+        copy.serial_number in identifiers or normalize_serial(copy.fingerprint) in identifiers
         for copy in (installed, installed.served)
         if copy is not None
     )

@@ -13,7 +13,6 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.text import format_audit_title
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.text.search import GlobalQuery, is_unique_identifier
@@ -143,7 +142,7 @@ class CertificateSearch:
                 continue
             if match.is_deleted:
                 deleted = self._prepend(deleted, [await build_version_hit(self.viewer, match)])
-            elif match.serial == normalize_serial(match.record.serial):
+            elif match.serial == match.record.serial_number:
                 current = self._prepend(current, await self._build_current_hits([match.record]))
             else:
                 earlier = self._prepend(earlier, [await build_version_hit(self.viewer, match)])

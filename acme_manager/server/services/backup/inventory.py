@@ -24,7 +24,6 @@ from acme_manager.domain.certificates.certificate import (
     certificate_from_json,
 )
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.server.services.collections.declaration import Declaration
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.collections.synchronizer import Difference
@@ -142,7 +141,7 @@ def describe_certificate(key: str, certificate: Certificate) -> Inventory:
     if certificate.imported:  # an import is a decision, unlike a renewal
         settings.append(certificate.serial)
     else:
-        serial = normalize_serial(certificate.serial)
+        serial = certificate.serial_number
         hold_keys: tuple[str, ...] = ()
         if not certificate.revoked_at:
             with suppress(InvalidRequest):  # a record with an invalid name can't be renewed either

@@ -29,7 +29,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention
@@ -110,7 +109,7 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
             return certificate.uid == current.uid
         if certificate.imported or certificate.actual_issuer != current.actual_issuer:  # serial numbers may repeat
             return False
-        return normalize_serial(certificate.serial) in list_current_and_previous_serials(current)[1:]
+        return certificate.serial_number in list_current_and_previous_serials(current)[1:]
 
     def has_deletion_id(self, deletion_id: str) -> bool:
         """Return True for the certificate's identity, and for the identity that was listed before it was archived."""

@@ -36,7 +36,6 @@ from acme_manager.domain.certificates.keys import (
     parse_csr,
     parse_leaf_certificate,
 )
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
@@ -139,7 +138,7 @@ class RevokedSerials(RevocationLookup):
 
     def record_chain_result(self, certificate: Certificate, *, is_untrusted: bool) -> None:
         """Publish to all nodes whether clients reject the chain of one version. The result outlasts a renewal."""
-        entry_key = f"{_UNTRUSTED_PREFIX}{normalize_serial(certificate.serial)}/{certificate.actual_issuer}"
+        entry_key = f"{_UNTRUSTED_PREFIX}{certificate.serial_number}/{certificate.actual_issuer}"
         if is_untrusted == (self._shared.get(entry_key) is not None):
             return
         validity = get_validity_period(certificate)

@@ -54,7 +54,6 @@ from acme_manager.domain.certificates.cleanup import (
 )
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import parse_go_time, to_unix_milliseconds
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
@@ -378,7 +377,7 @@ class CleanupScanner:
             if archived is None:
                 continue
             certificate = archived.stored.certificate
-            serials.add(normalize_serial(certificate.serial))
+            serials.add(certificate.serial_number)
             usage = await self.find_usage(certificate.id)
             is_deployed = not usage.identifiers.isdisjoint({*archived.serials, certificate.fingerprint})
             decision = decide_archive_cleanup(archived.retained_until, at, is_deployed=is_deployed)

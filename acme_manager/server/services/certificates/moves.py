@@ -24,7 +24,6 @@ from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier
 from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
 from acme_manager.domain.certificates.issued import detach_from_storage_path
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.restore_review import RestoreReviews
@@ -259,7 +258,7 @@ class CertificateMoves:
                 else:
                     moved = existing.certificate
                     store.publish(existing)
-                await self.revocations.move_copies(own_versions, moved, [normalize_serial(moved.serial)])
+                await self.revocations.move_copies(own_versions, moved, [moved.serial_number])
                 if new_id.owner == old_id.owner:
                     await self.revocations.copy_predecessors(old_id, own_versions, moved)
                     await self.fetches.copy_downloads(old_id, moved)

@@ -24,7 +24,6 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
@@ -165,7 +164,7 @@ class RestorationService:
             await self._move_versions(archived, restored)
         if restored.key == original.key:
             with suppress(Unavailable, InvalidRequest):  # the copy expires with the certificate
-                await self.unrevoked.remove_copy(restored.id, normalize_serial(original.serial))
+                await self.unrevoked.remove_copy(restored.id, original.serial_number)
         await self.archive.discard(original)
 
     async def _select(self, id: CertificateId, caller: Token, deletion_id: str, new_name: str) -> ArchivedCertificate:
@@ -223,7 +222,7 @@ class RestorationService:
         versions = await self.revocations.read_all_versions(original.id)
         is_id_taken = self.store.exists(original.id)
         own_versions = select_archived_versions(archived, versions, is_id_taken=is_id_taken)
-        await self.revocations.move_copies(own_versions, restored, [normalize_serial(original.serial)])
+        await self.revocations.move_copies(own_versions, restored, [original.serial_number])
         if restored.key == original.key:
             return
         is_at_former_path = await self.archiver.is_at_former_path(archived)

@@ -25,10 +25,10 @@ def build_host_deployment(host: HostReport, installed: InstalledCertificate, cer
     versions: dict[str, datetime | None] = {}
     served = installed.served
     if served is not None and served.shown and not served.ok:
-        served_serial = normalize_serial(served.serial)
+        served_serial = served.serial_number
         versions[served_serial] = served.end or expiry_by_serial.get(served_serial)
     is_current = is_same_version(installed.fingerprint, certificate)
-    installed_serial = normalize_serial(certificate.serial if is_current else installed.serial)
+    installed_serial = certificate.serial_number if is_current else installed.serial_number
     versions.setdefault(installed_serial, expiry_by_serial.get(installed_serial) or installed.end)
     return Deployment(
         kind=PlaceKind.HOST,
@@ -62,7 +62,7 @@ def build_acme_client_deployment(certificate: Certificate, now: datetime) -> Dep
     """Return the ACME client that has ordered a certificate, with the versions that it has not declared as replaced."""
     expiry_by_serial = _map_serials_to_expiry(certificate)
     previous_serials = sorted(find_previous_serials_in_use(certificate, to_unix_milliseconds(now)))
-    serials = (normalize_serial(certificate.serial), *previous_serials)
+    serials = (certificate.serial_number, *previous_serials)
     return Deployment(
         kind=PlaceKind.ACME_CLIENT,
         place=certificate.acme_client or f"account {certificate.acme_account}",
@@ -111,7 +111,7 @@ def build_place_deployment(record: PlaceRecord) -> Deployment:
 
 def _find_serial_at(certificate: Certificate, unix_milliseconds: int) -> str:
     if unix_milliseconds >= certificate.issued_at:
-        return normalize_serial(certificate.serial)
+        return certificate.serial_number
     earlier = [
         previous for previous in iter_previous_certificates(certificate) if previous.issued_at <= unix_milliseconds
     ]
@@ -124,5 +124,5 @@ def _map_serials_to_expiry(certificate: Certificate) -> dict[str, datetime | Non
         previous.serial: from_unix_milliseconds(previous.expires_at)
         for previous in iter_previous_certificates(certificate)
     }
-    expiry_by_serial[normalize_serial(certificate.serial)] = validity.end if validity else None
+    expiry_by_serial[certificate.serial_number] = validity.end if validity else None
     return expiry_by_serial

@@ -15,7 +15,6 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.access.token import Token, has_token_expired, is_token_short_lived
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL
@@ -249,7 +248,7 @@ class ImpactAnalyzer:
     ) -> list[Dependent]:
         """Return the hosts and clients that an action affects. Hosts that also lose a token can't recover."""
         if action is ImpactAction.REVOKE_EARLIER:
-            current_serial = normalize_serial(certificate.serial)
+            current_serial = certificate.serial_number
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
         can_follow = action is ImpactAction.RENAME and self.deps.ring.get_data_format() >= formats.OBJECT_IDENTITIES

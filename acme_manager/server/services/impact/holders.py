@@ -15,7 +15,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
@@ -187,7 +186,7 @@ class HolderFinder:
     ) -> Holder:
         """Return a holder with what the host's agent and tokens can do automatically."""
         certificate = holder.certificate
-        has_only_current_version = holder.versions.keys() == {normalize_serial(certificate.serial)}
+        has_only_current_version = holder.versions.keys() == {certificate.serial_number}
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
         tokens = self.token_users.list_valid_tokens(host)
         is_online = last_seen >= now - UNVERIFIED_AFTER

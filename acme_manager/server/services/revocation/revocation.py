@@ -29,7 +29,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.identity import is_replacement
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
@@ -365,7 +364,7 @@ class RevocationService:
                 brought = self.versions.list_other_valid_certificates(arriving, id)
                 earlier = [version for version in brought if version.info.version == NO_STORAGE_VERSION]
             valid_by_serial = {version.info.serial: version for version in (*earlier, current) if version.info.valid}
-            valid_by_serial.pop(normalize_serial(new_record.certificate.serial), None)
+            valid_by_serial.pop(new_record.certificate.serial_number, None)
             version_by_issued = {
                 IssuedCertificate.from_stored_certificate(version.stored, version.info.version): version
                 for version in valid_by_serial.values()

@@ -10,7 +10,6 @@ import attrs
 from acme_manager.common.ports.cluster import SharedMap
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.server.services.state.tables import LazyCertificateIndex, ObservableTable
 
@@ -86,7 +85,7 @@ class SerialIndex:
             serial = version
             is_marked = False
         else:
-            serial = normalize_serial(version.serial)
+            serial = version.serial_number
             issuers = [version.actual_issuer] if issuers is None else issuers
             is_marked = bool(version.revoked_at) or (not stored_only and self._get_renewal_state(version).is_revoked)
         revoked_until = 0

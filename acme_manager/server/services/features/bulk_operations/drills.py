@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
 
 import attrs
 
@@ -119,11 +118,11 @@ class ReplacementDrills:
         }:
             return 0
         probe_times = (
-            installed.served.at
+            installed.served.probe_time
             for _, installed in self.reports.hosts_with_certificate(certificate.id)
-            if installed.served and installed.served.at
+            if installed.served and installed.served.probe_time
         )
-        last_probe = max((to_unix_milliseconds(datetime.fromisoformat(time)) for time in probe_times), default=0)
+        last_probe = max(map(to_unix_milliseconds, probe_times), default=0)
         # Clocks of hosts may be wrong.
         return min(max(last_probe, certificate.issued_at), to_unix_milliseconds(self.clock.now()))
 

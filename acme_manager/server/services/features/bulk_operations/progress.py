@@ -26,7 +26,6 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.certificates.issued import iter_previous_certificates, list_current_and_previous_serials
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -311,7 +310,7 @@ class BulkProgressTracker:
             if operation.revokes and certificate.renewer is not Renewer.CLIENT:
                 missing.difference_update(list_current_and_previous_serials(certificate))
             missing -= (
-                {normalize_serial(certificate.serial)}
+                {certificate.serial_number}
                 | operation.find_serials_awaiting_renewal(certificate, now)
                 | operation.find_serials_to_revoke(certificate, now)
             )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -35,7 +34,7 @@ async def mark_old_client_certificates(
         for installed in host.report.certificates:
             for old in installed.old_clients:
                 managed_key = installed.build_certificate_key(host.owner)
-                managed_keys_by_serial.setdefault(normalize_serial(old.serial), set()).add(managed_key)
+                managed_keys_by_serial.setdefault(old.serial_number, set()).add(managed_key)
     async for entry in CooperativeIterator(unmarked):
         managed_keys = sorted(managed_keys_by_serial.get(entry.about.serial, ()))
         for managed in filter(None, map(certificates.get, managed_keys)):

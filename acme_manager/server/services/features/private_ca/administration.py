@@ -18,7 +18,6 @@ from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import KeyHolder
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root
@@ -364,9 +363,9 @@ class PrivateCaService:
     async def _revoke_managed_version(self, stored: StoredCertificate) -> bool:
         """Revoke a version, and have it replaced if it is current. Return whether it was valid until now."""
         was_valid = await self._revoker.revoke(stored)
-        serial = normalize_serial(stored.certificate.serial)
+        serial = stored.certificate.serial_number
         current = self._deps.state.certificates.get(stored.certificate.key)
-        if current is not None and normalize_serial(current.serial) == serial:
+        if current is not None and current.serial_number == serial:
             if current.key_holder is KeyHolder.HOST:
                 require_new_key(self._deps, current, "an administrator has revoked the certificate")
             self._revalidator.replace_revoked_now()

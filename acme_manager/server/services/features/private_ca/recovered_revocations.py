@@ -16,7 +16,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import certificates_have_same_key
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.certificate_store.archive import CertificateArchive
@@ -91,7 +90,7 @@ class RecoveredRevocationHandler:
             current = self.deps.state.certificates.get(id.key)
             versions = await self.revocations.read_all_versions(id)
             stored_by_serial = {version.info.serial: version.stored for version in versions if version.stored}
-            successor = stored_by_serial.get(normalize_serial(current.serial)) if current else None
+            successor = stored_by_serial.get(current.serial_number) if current else None
             for serial in revoked_at.keys() & stored_by_serial.keys():
                 revoked = stored_by_serial[serial]
                 unknown_serials.discard(serial)
@@ -116,5 +115,5 @@ def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Map
     A younger certificate was issued after the restore, possibly to the thief.
     """
     issued_at = from_unix_milliseconds(current.certificate.issued_at)
-    is_revoked = normalize_serial(current.certificate.serial) in revoked_at
+    is_revoked = current.certificate.serial_number in revoked_at
     return not is_revoked and issued_at < revoked_at[serial] + _CRL_TIME_RESOLUTION

@@ -21,7 +21,6 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.certificates.client_validation import DefectKind, validate_as_client
 from acme_manager.domain.certificates.issued import get_metadata_for_serial, list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.certificate_store.store import CertificateStore
@@ -164,7 +163,7 @@ class CertificateRevalidator:
     def _list_earlier_versions_on_hosts(self, certificate: Certificate) -> tuple[str, ...]:
         if self._deps.ring.get_data_format() < formats.UNTRUSTED_SERIALS:
             return ()
-        current = {normalize_serial(certificate.serial), certificate.fingerprint}
+        current = {certificate.serial_number, certificate.fingerprint}
         return tuple(sorted(self._reports.identifiers_in_use(certificate.id) - current))
 
     async def _validate_history(
@@ -224,7 +223,7 @@ class CertificateRevalidator:
         revoked = self._revoked
         issuer = certificate.actual_issuer
         serials = {*list_current_and_previous_serials(certificate), *self._reports.identifiers_in_use(certificate.id)}
-        for serial in serials - {normalize_serial(certificate.serial)}:
+        for serial in serials - {certificate.serial_number}:
             if _is_listed(published, serial) and not self._deps.state.serials.look_up(serial, [issuer]).is_revoked:
                 validity = get_validity_period(get_metadata_for_serial(certificate, serial))
                 if validity is not None and validity.end > self._deps.clock.now():

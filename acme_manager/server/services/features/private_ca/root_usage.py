@@ -11,7 +11,6 @@ from cryptography import x509
 
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, find_root_certificates
@@ -61,8 +60,8 @@ class RootUsageFinder:
         return [dependent for dependents in results for dependent in dependents]
 
     async def _list_dependents_of(self, keys_under_root: Collection[str], certificate: Certificate) -> list[Dependent]:
-        current_serial = normalize_serial(certificate.serial)
-        serials = {current_serial} if certificate.key in keys_under_root else set()
+        current_serial = certificate.serial_number
+        serials: set[str] = {current_serial} if certificate.key in keys_under_root else set()
         if await self.impact.find_held_serials(certificate) - {current_serial}:
             versions = await self.revocations.read_all_versions(certificate.id)
             serials.update(version.info.serial for version in versions if self._is_under_root(version.stored))

@@ -11,7 +11,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.access.offboarding.downloaded_keys import DownloadedKeys
@@ -160,7 +159,7 @@ class HostAccessInspector:
     ) -> list[HostCertificate]:
         """Return the valid deleted certificates that a host may have, and whose IDs other certificates have taken."""
         keys = reported_keys.union(*(access.lookup_keys for access in bindings))
-        serials = {normalize_serial(installed.serial) for installed in report.report.certificates}
+        serials = {installed.serial_number for installed in report.report.certificates}
         held = []
         for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):
             for archived in await self.archive.find(current.id):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import compress
 from operator import attrgetter, not_
 
@@ -145,16 +145,12 @@ def remove_sender(host: HostReport, token_id: str) -> HostReport:
 def _has_install_time_gone_backwards(previous: AgentHostReport, new: AgentHostReport) -> bool:
     """Return whether a certificate's reported installation time is earlier than in the previous report."""
     previous_times = {
-        (installed.build_certificate_key(""), installed.fingerprint): installed.installed_at
+        (installed.build_certificate_key(""), installed.fingerprint): installed.installation_time
         for installed in previous.certificates
-        if installed.installed_at
+        if installed.installation_time
     }
     times = (
-        (previous_times.get((installed.build_certificate_key(""), installed.fingerprint)), installed.installed_at)
+        (previous_times.get((installed.build_certificate_key(""), installed.fingerprint)), installed.installation_time)
         for installed in new.certificates
     )
-    return any(
-        datetime.fromisoformat(new_time) < datetime.fromisoformat(previous_time)
-        for previous_time, new_time in times
-        if previous_time and new_time and previous_time != new_time
-    )
+    return any(new_time < previous_time for previous_time, new_time in times if previous_time and new_time)

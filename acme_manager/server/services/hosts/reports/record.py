@@ -17,7 +17,6 @@ from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import build_version_key
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     InstalledCertificate,
@@ -98,7 +97,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
     def get_version_key(self, installed: InstalledCertificate) -> str:
         """Return the version key of an installed certificate. Agents of earlier releases report no serial number."""
-        return build_version_key(self.owner, normalize_serial(installed.serial) or installed.fingerprint)
+        return build_version_key(self.owner, installed.serial_number or installed.fingerprint)
 
     def last_reported_at(self, installed: InstalledCertificate) -> int:
         """Return when one of its certificates was reported last."""

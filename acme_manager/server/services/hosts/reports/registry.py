@@ -303,7 +303,7 @@ class HostReportRegistry:
         certificate = self.serials.certificates.get(id.key)
         holdings = self.list_holdings(certificate) if certificate else self.hosts_with_certificate(id)
         copies = [copy for _, installed in holdings for copy in (installed, installed.served) if copy]
-        return frozenset(text for copy in copies for text in (normalize_serial(copy.serial), copy.fingerprint) if text)
+        return frozenset(text for copy in copies for text in (copy.serial_number, copy.fingerprint) if text)
 
     def all_reports(self) -> Mapping[str, HostReport]:
         """Return the last report of every host, including offline hosts, by key."""
@@ -720,11 +720,11 @@ class HostReportRegistry:
 
 def _list_serials(installed: InstalledCertificate) -> set[str]:
     """Return the serial numbers of the installed and the served certificate."""
-    return {normalize_serial(copy.serial) for copy in (installed, installed.served) if copy and copy.serial}
+    return {copy.serial_number for copy in (installed, installed.served) if copy and copy.serial}
 
 
 def _list_old_serials(installed: InstalledCertificate, certificate: Certificate) -> set[str]:
-    return _list_serials(installed) - {normalize_serial(certificate.serial)}
+    return _list_serials(installed) - {certificate.serial_number}
 
 
 def iter_deployment_transition_times(certificate: Certificate) -> Iterator[float]:

@@ -20,7 +20,6 @@ from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.health.status_labels import (
@@ -38,7 +37,7 @@ from acme_manager.domain.hosts.sites import sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import punctuate
-from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
 from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
@@ -508,7 +507,7 @@ class HostEvaluator:
 
     def _serves_expired_unmanaged(self, host: HostReport) -> bool:
         return bool(self.expired_unmanaged) and any(
-            (normalize_serial(certificate.serial), parse_timestamp(certificate.not_after)) in self.expired_unmanaged
+            (certificate.serial_number, certificate.end) in self.expired_unmanaged
             for certificate in host.report.foreign
         )
 
@@ -551,7 +550,7 @@ class HostEvaluator:
             revoked = self.reports.has_revoked_version(installed, facts.certificate)
             untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
         else:
-            revoked = self.state.serials.look_up(normalize_serial(installed.serial)).is_revoked
+            revoked = self.state.serials.look_up(installed.serial_number).is_revoked
             untrusted = self.reports.is_serial_untrusted(installed.serial)
         has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
         if revoked or untrusted or has_leaked_key:
@@ -602,7 +601,7 @@ class HostEvaluator:
             until = served.end
             severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
             due = get_agent_request_deadline(installed) or now
-            revoked = self.state.serials.look_up(normalize_serial(served.serial)).is_revoked
+            revoked = self.state.serials.look_up(served.serial_number).is_revoked
             if revoked:
                 severity = Severity.BAD
                 until = None
@@ -660,7 +659,7 @@ def serves_deleted_certificate(
     candidates = (state.certificates.get(f"{owner}/{key_without_owner}") for owner in state.certificates.owners())
     same_name = [certificate for certificate in candidates if certificate]
     if served is None or any(
-        normalize_serial(served.serial) in list_current_and_previous_serials(certificate) for certificate in same_name
+        served.serial_number in list_current_and_previous_serials(certificate) for certificate in same_name
     ):
         return False
     later_reports = (

@@ -13,7 +13,6 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.alerts.forecast import NEVER, PredictedOutage
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.health.condition import ConditionInputs
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
@@ -93,7 +92,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         served = installed.served
         if served is None or not self.evaluator.is_covered(self.host.owner, installed, self.access):
             return
-        is_revoked = self.state.serials.look_up(normalize_serial(served.serial)).is_revoked
+        is_revoked = self.state.serials.look_up(served.serial_number).is_revoked
         will_be_requested = not is_revoked and (get_agent_request_deadline(installed) or self.now) > self.now
         if will_be_requested and not self._is_report_stale(installed):
             return
@@ -172,7 +171,7 @@ def _estimate_old_certificate_expiry(
     installed: InstalledCertificate, certificate: Certificate, conditions: ConditionInputs
 ) -> datetime:
     """Return when the older version of a certificate that a host uses expires, as far as that is known."""
-    serial = normalize_serial((installed.served.serial if installed.served else "") or installed.serial)
+    serial = (installed.served.serial_number if installed.served else "") or installed.serial_number
     for previous in iter_previous_certificates(certificate):
         if previous.serial == serial:
             return from_unix_milliseconds(previous.expires_at)

@@ -12,7 +12,6 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.names import normalize_for_search
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem
 from acme_manager.domain.health.status_labels import HOST_USE_LABELS
@@ -162,18 +161,18 @@ class _RowInputs:
             self.dependencies.append((Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key)))
             self.dependencies.append((Input.OTHER_OWNERS_HOST, self._host.report.host))
             if served is not None:
-                self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
+                self.dependencies.append((Input.REVOCATION, served.serial_number))
                 yield served.end
             yield get_agent_request_deadline(installed)
             return
         yield facts.validity.end if facts.validity else None
-        self.dependencies.append((Input.REVOCATION, normalize_serial(installed.serial)))
+        self.dependencies.append((Input.REVOCATION, installed.serial_number))
         if is_same_version(installed.fingerprint, facts.certificate) and (served is None or served.ok):
             return  # the usual case: only the certificate's expiry, revocation or replacement changes anything
         self.dependencies.append((Input.RENEWAL_STATE, key))
         self.dependencies.append((Input.RENEWAL_POLICY, ""))
         if served is not None:
-            self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
+            self.dependencies.append((Input.REVOCATION, served.serial_number))
         yield installed.expiry_in_use
         self.times += self._evaluator.get_rollout(facts).transition_times
 

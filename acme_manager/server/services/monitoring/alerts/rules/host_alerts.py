@@ -27,7 +27,6 @@ from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
-from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.hosts.status.evaluator import (
     HostDeployment,
     HostState,
@@ -271,7 +270,7 @@ def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
     The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
     """
     if deployment.is_rejected or deployment.has_leaked_key:
-        return parse_timestamp(deployment.installed.installed_at)
+        return deployment.installed.installation_time
     return deployment.until if deployment.is_expired_predecessor else None
 
 
