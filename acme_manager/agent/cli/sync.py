@@ -22,9 +22,9 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
+from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
-from acme_manager.agent.setup.sync.observation import compare_host_sites
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
 from acme_manager.common.cli.commands import ParsedCommandLine

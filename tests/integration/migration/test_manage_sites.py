@@ -206,7 +206,9 @@ rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
     for name in names:
         add_site(machine, name)
     (example,) = list_examples("Rebuild a host", "bash")
-    await enroll(lab, machine, *example.text.split()[3:], select=names)
+    remove_command, add_command = (line.split() for line in example.text.splitlines())
+    await lab.run_admin_cli(*remove_command[1:])
+    await enroll(lab, machine, *add_command[3:], select=names)
     assert list_installed_uids(machine) == uids
     await renew_and_wait(lab, machine, names)
     await closing_check.run_now()

@@ -31,11 +31,11 @@ from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resu
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.plan.description import summarize_routes
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
-from acme_manager.agent.setup.sync.left_out import list_left_out_names
-from acme_manager.agent.setup.sync.observation import record_site_history
+from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError, Conflict
 

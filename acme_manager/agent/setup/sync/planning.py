@@ -12,12 +12,12 @@ from acme_manager.agent.setup.challenges.route_check import probe_routes_once
 from acme_manager.agent.setup.challenges.routes import edits_site_files, format_manual_route
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
-from acme_manager.agent.setup.sync.left_out import list_left_out_names
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan
 from acme_manager.agent.setup.sync.name_verification import verify_names
-from acme_manager.agent.setup.sync.observation import compare_host_sites
 from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
 from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, MAX_PROPOSED_NAMES
 from acme_manager.domain.hosts.sync import NameStatus, SyncExamination, SyncExaminationParams

@@ -166,13 +166,13 @@ class SyncSession(ServerSession):
         return verified_keys
 
     def _build_binding(self, key: str) -> Binding:
-        """Return the binding of a task. Until its order, a new certificate has a placeholder entry."""
+        """Return the binding of a task. Until its order, a new certificate has the entry that it will probably get."""
         task = self.tasks[key]
         selection = self._get_selection(key)
         candidate = self._candidates.build(task)
-        placeholder = {"issuer": self._plan.issuer, "domain": selection.names[0], "name": f"new-certificate-{key}"}
+        expected_entry = {"issuer": self._plan.issuer, "domain": selection.names[0]}
         known = task.installed or HostEnrollment(
-            owner=self._plan.owner, names=(), entry=placeholder, token="", key_type=candidate.key_type
+            owner=self._plan.owner, names=(), entry=expected_entry, token="", key_type=candidate.key_type
         )
         enrollment = replace(
             known,

@@ -11,7 +11,7 @@ from cryptography import x509
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
-from acme_manager.agent.setup.sync.observation import compare_host_sites, record_site_history
+from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.web_servers import apache, haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
