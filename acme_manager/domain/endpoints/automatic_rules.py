@@ -23,10 +23,8 @@ from acme_manager.domain.endpoints.state import (
     record_check,
 )
 from acme_manager.domain.endpoints.status import EndpointStatus
+from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.hosts.host_report import InstalledCertificate
-
-MAX_COMPARED_HOSTS = 100
-"""How many of a certificate's faulty hosts are searched for the fault of an endpoint."""
 
 
 def select_automatic_problems(
@@ -95,20 +93,33 @@ def outlasts_site(name: str, state: EndpointState, certificate: Certificate, hos
     return bool(host_addresses) and not copy_addresses.issubset(host_addresses)
 
 
-def is_reported_by_host(code: str, status: EndpointStatus, installed: InstalledCertificate) -> bool:
-    """Return True if a host's faulty deployment shows the same fault as an automatic endpoint's problem."""
+def is_explained_by_site_host(
+    code: str, status: EndpointStatus, installed: InstalledCertificate, *, is_agent_stopped: bool = False
+) -> bool:
+    """Return True if an automatic endpoint's problem belongs to a problem of the host that has the endpoint's site.
+
+    `installed` is that host's entry for the certificate. A site that works on the host, or that gives visitors another
+    certificate than the host has seen, fails somewhere else.
+    """
     probe = installed.served
     if code == EndpointProblemCode.NOT_CHECKED or probe is None:
         return False
     if code == EndpointProblemCode.UNREACHABLE:
-        return not probe.shown
-    if code == EndpointProblemCode.UNTRUSTED and installed.lacks_chain:
-        return True
-    if code in {EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED} and (
-        status.endpoint.host in probe.failing_sites
-    ):
+        verified_addresses = {site.partition("/")[0] for site in installed.verified_sites}
+        works_on_host = probe.ok or status.endpoint.address in verified_addresses
+        return is_agent_stopped or not works_on_host
+    if status.endpoint.host in probe.failing_sites:
         return True
     return {served.serial for served in status.state.certificates} == {probe.serial_number}
+
+
+def serves_only_other_certificates(status: EndpointStatus, certificate: Certificate) -> bool:
+    """Return True if every address of an endpoint has sent a valid certificate that is no version of this one."""
+    served = status.state.certificates
+    if not served or any(other.is_version_of(certificate) for other in served):
+        return False
+    is_valid = all(problem.code is EndpointProblemCode.EXPIRING for problem in status.state.problems)
+    return is_valid and status.health.level is not HealthLevel.OUTAGE and not status.is_checked_only_on_host
 
 
 def _skip_spare_addresses(previous: EndpointState, addresses: Sequence[AddressResult]) -> Sequence[AddressResult]:

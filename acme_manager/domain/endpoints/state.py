@@ -40,6 +40,7 @@ class EndpointEvidence(enum.Enum):
     INSUFFICIENT = enum.auto()  # an endpoint does not confirm the current version
     NAMES_MISSING = enum.auto()  # only some names have an endpoint
     NOT_CHECKED = enum.auto()  # an endpoint has no complete check, so the deployment is not verified
+    SERVED_ELSEWHERE = enum.auto()  # visitors of every name get another valid certificate
 
 
 class Network(enum.StrEnum):

@@ -21,6 +21,7 @@ from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredE
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.status import Status, describe_health
+from acme_manager.domain.times import format_utc_time
 
 HOST_ONLY_LABEL = "Checked only on the host"
 _MAX_ENDPOINTS_PER_ALERT = 5
@@ -58,6 +59,22 @@ class EndpointStatus(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True, gc
         served = (certificate.managed for certificate in self.state.certificates)
         affected = (problem.certificate for problem in self.state.problems)
         return {self.endpoint.certificate, *served, *affected} - {""}
+
+    def describe_second_certificate(self, certificate: Certificate) -> str:
+        """Return a sentence if the endpoint serves an unmanaged certificate beside this one; otherwise empty."""
+        others = [
+            (result.certificate, result.address)
+            for result in self.state.addresses
+            if result.certificate is not None and not result.certificate.managed
+        ]
+        if not (others and any(served.is_version_of(certificate) for served in self.state.certificates)):
+            return ""
+        served, address = min(others, key=lambda other: other[0].not_after)
+        expiry = format_utc_time(datetime.fromtimestamp(served.not_after, UTC))
+        return (
+            f"{self.endpoint.title} is also served with a certificate that this server does not renew, at {address}: "
+            f"serial {served.serial}, valid until {expiry}."
+        )
 
     def is_deployment_of(self, certificate_key: str) -> bool:
         """Return False if a service only sends a certificate as its default, for a name that the certificate lacks."""

@@ -167,6 +167,9 @@ def compute_urgency_rank(severity: Severity, code: ConditionCode) -> int:
     return _URGENCY_RANKS[severity, code]
 
 
+_EVIDENCE_WITHOUT_DEPLOYMENT = frozenset({EndpointEvidence.NONE, EndpointEvidence.SERVED_ELSEWHERE})
+
+
 class CertificateCondition(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     """The condition of one certificate. It does not change before `until`, unless its inputs do."""
 
@@ -296,7 +299,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_observed(self) -> bool:
         """Whether a host or a monitored endpoint has the certificate, or should have it."""
-        return bool(self.hosts) or self.endpoint_evidence is not EndpointEvidence.NONE
+        return bool(self.hosts) or self.endpoint_evidence not in _EVIDENCE_WITHOUT_DEPLOYMENT
 
     @property
     def has_evidence_of_use(self) -> bool:
@@ -307,6 +310,12 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def may_be_unused(self) -> bool:
         """Whether a working ACME client has stopped renewing the certificate. Clients never announce a removal."""
         return self.client_activity is ClientActivity.MOVED_ON and not self.has_evidence_of_use
+
+    @property
+    def is_served_elsewhere(self) -> bool:
+        """Whether visitors of every name get another valid certificate, and no client or download shows a use."""
+        has_other_users = self.has_acme_client or bool(self.downloads)
+        return self.endpoint_evidence is EndpointEvidence.SERVED_ELSEWHERE and not has_other_users
 
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""

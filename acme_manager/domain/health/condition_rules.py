@@ -28,6 +28,7 @@ from acme_manager.domain.health.condition import (
     ConditionRemedy,
     IssuanceAttempt,
 )
+from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -45,7 +46,15 @@ def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCon
 
 def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateCondition]:
     """Return all conditions that apply, apart from the expiry, the most urgent first. The list is never empty."""
-    return [condition for rule in _RULES if (condition := rule(inputs, now)) is not None]
+    conditions = [condition for rule in _RULES if (condition := rule(inputs, now)) is not None]
+    if inputs.is_served_elsewhere and not any(map(_is_unsafe, conditions)):
+        return list(map(rate_as_unused, conditions))
+    return conditions
+
+
+def _is_unsafe(condition: CertificateCondition) -> bool:
+    """Return True for a revoked, untrusted or exposed certificate, which is urgent wherever it may still be used."""
+    return condition.is_outage or condition.needs_replacement or condition.code in URGENT_REPLACEMENT_CODES
 
 
 def select_condition(
@@ -149,6 +158,9 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
         ConditionCode.UNSEEN,
         ConditionCode.FINE,
     }
+    if underlying.runbook_key == SERVED_ELSEWHERE_KEY:
+        sentence = f"{describe_expiry(inputs)} {underlying.sentence}"
+        return replace(underlying, code=ConditionCode.EXPIRED, sentence=sentence)
     if not inputs.has_acme_client and (is_unexplained or underlying.code is ConditionCode.DUE):
         steps = underlying.steps or load_runbook_entries()["renewal needed"].steps
         underlying = _advise_replacement(replace(underlying, steps=steps), inputs)
@@ -156,7 +168,8 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
     sentence = expired if is_unexplained else f"{expired} {underlying.sentence}"
     if underlying.may_be_unused:
         return replace(underlying, code=ConditionCode.EXPIRED, sentence=f"{expired} {_UNUSED_SENTENCE}")
-    return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
+    condition = replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
+    return rate_as_unused(condition) if inputs.is_served_elsewhere and not _is_unsafe(underlying) else condition
 
 
 def _advise_replacement(condition: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:

@@ -102,7 +102,7 @@ def list_certificate_reasons(
     """Return the reasons that follow from all `conditions` of a certificate, and the first outage on its hosts."""
     expires_at = None if inputs.validity is None else inputs.validity.end
     reasons = []
-    outage_at = None if conditions[0].may_be_unused else expires_at
+    outage_at = None if conditions[0].may_be_unused or inputs.is_served_elsewhere else expires_at
     if expires_at is not None and expires_at <= now:
         reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=outage_at))
     for condition in conditions:

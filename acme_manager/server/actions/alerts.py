@@ -331,8 +331,11 @@ def _is_deployed(certificate_key: str) -> bool:
 
 
 def find_certificate_to_restore(viewer: Viewer, alert: Alert) -> CertificateId | None:
-    """Return the deleted certificate of a visible alert, if the viewer is offered to restore the certificate."""
-    if not alert.deleted:
+    """Return the deleted certificate of a visible alert, if the viewer is offered to restore the certificate.
+
+    After a restore from a backup, the certificate was probably lost and not deleted, so the offer would fail.
+    """
+    if not alert.deleted or current_services().access.restore_reviews.get_open_review() is not None:
         return None
     certificate_id = CertificateId.from_key(alert.deleted)
     # Only storage has a deleted certificate's names, but the alert has passed the viewer's restrictions on reading.

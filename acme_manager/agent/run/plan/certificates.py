@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.facts import ManualStepCode
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
@@ -54,12 +56,15 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
     if configured and configured.device_key:
         return None
     if server_certificate is None and subject.entry:
+        names = ",".join(filter(None, (subject.entry.domain, subject.entry.san))) or "NAMES"
         retirement = format_retirement_advice(subject.identity)
+        replacement = f"the install command from `acme-manager host add --names {shlex.quote(names)}` here"
         if is_retired_by_sync(configured):
             retirement = f"To retire the certificate on this host, {RETIRE_SITES_ADVICE}"
+            replacement = f"`{SYNC_COMMAND}`"
         return subject.make_blocked_step(
-            f"{NO_LONGER_ON_SERVER_REASON}. {retirement}. To resume renewals, restore a deleted certificate, or run "
-            "the install command from `acme-manager host add CERTIFICATE` here",
+            f"{NO_LONGER_ON_SERVER_REASON}. {retirement}. To resume renewals, restore a deleted certificate, or get a "
+            f"new certificate with {replacement}",
             ManualStepCode.NOT_LISTED,
         )
     if server_certificate is None and is_install_entry:

@@ -73,6 +73,17 @@ async def query_deployments(viewer: Viewer, entry: CatalogueEntry, request: Page
     )
 
 
+def describe_second_certificates(viewer: Viewer, certificate: Certificate) -> list[str]:
+    """Return a sentence for each visible endpoint that serves an unmanaged certificate beside a managed one."""
+    registry = current_services().features.endpoints.registry
+    statuses = (
+        *registry.list_statuses_of_certificate(certificate.key),
+        *registry.list_automatic_statuses(certificate.key),
+    )
+    visible = (status for status in statuses if is_visible_deployment(viewer, certificate.key, status))
+    return sorted(filter(None, (status.describe_second_certificate(certificate) for status in visible)))
+
+
 async def _list_rows_without_agent(viewer: Viewer, entry: CatalogueEntry) -> list[DeploymentRow]:
     places = await current_services().deployments.list_places_without_agent(
         entry.certificate, partial(is_visible_deployment, viewer, entry.key)
@@ -94,14 +105,17 @@ def _describe_place(place: Place, entry: CatalogueEntry) -> Status:
     if place.deployment.kind is PlaceKind.ACME_CLIENT:
         statuses.append(describe_client_copy(entry.condition))
     if place.endpoint is not None:
-        statuses.append(_describe_endpoint(place.endpoint))
+        statuses.append(_describe_endpoint(place.endpoint, entry.certificate))
     if place.download is not None:
         statuses.append(describe_download(place.download))
     return next((status for status in statuses if status.severity.needs_attention), statuses[0])
 
 
-def _describe_endpoint(endpoint: EndpointStatus) -> Status:
+def _describe_endpoint(endpoint: EndpointStatus, certificate: Certificate) -> Status:
     status = describe_health(endpoint.health)
+    second_certificate = endpoint.describe_second_certificate(certificate)
+    if second_certificate and not status.severity.needs_attention:
+        return replace(status, reason="Also serves another certificate", message=second_certificate)
     if status.severity is Severity.QUIET:
         gaps = [endpoint.state.error, *endpoint.state.skipped_parts]
         status = replace(status, message=next(filter(None, gaps), ""))

@@ -223,6 +223,7 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
     """Return a test for the entries of a host's report that a restricted token replaces.
 
     These include the token's own entries from before a rename or a change of its rights, which nobody else updates.
+    An enrolled host also reports the certificates that the server lacks: a restore loses their grants with them.
     """
     services = current_services()
     owner = caller.username
@@ -231,11 +232,18 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
     for binding in caller.bindings:
         former_keys |= {binding.former_key, f"{owner}/{binding.granted_as}", f"{owner}/{binding.first_granted_as}"}
     own_keys = {key for key in former_keys if certificates.get(key) is None}
+    is_own_row = host == caller.enrolled_host
     for previous in services.hosts.reports.reports_of_host(owner, host):
+        is_own_row |= caller.rules.is_enrolled and list(previous.current_senders) == [caller.id]
         if set(previous.senders) == {caller.id}:
             own_keys.update(installed.build_certificate_key(owner) for installed in previous.report.certificates)
     can_view = partial(services.hosts.catalogue.can_view_installed_certificate, caller.read_access, owner)
-    return lambda installed: installed.build_certificate_key(owner) in own_keys or can_view(installed)
+
+    def is_replaced(installed: InstalledCertificate) -> bool:
+        key = installed.build_certificate_key(owner)
+        return key in own_keys or (is_own_row and certificates.get(key) is None) or can_view(installed)
+
+    return is_replaced
 
 
 @discovery_routes.post("")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Protocol
 
@@ -16,7 +16,8 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.deployments.deployment import Deployment
-from acme_manager.domain.endpoints.automatic_rules import MAX_COMPARED_HOSTS, is_reported_by_host
+from acme_manager.domain.endpoints.automatic_rules import is_explained_by_site_host
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.relations import Relation
@@ -101,20 +102,28 @@ class DeploymentCollector:
         return [*places, *endpoints.values()]
 
     async def _list_automatic_endpoints(self, certificate: Certificate) -> list[EndpointStatus]:
-        """Return the automatic endpoints that show what no host shows: a fault, or a site whose hosts are all gone."""
+        """Return the automatic endpoints that add to the hosts: a fault, a second certificate, or a hostless site."""
         statuses = self.endpoints.list_automatic_statuses(certificate.key)
         if not self.reports.count_hosts_with_certificate(certificate.id):
             return [status for status in statuses if not status.is_checked_only_on_host]
-        failing = [status for status in statuses if status.state.problems]
-        if not failing:
-            return []
-        faulty = [
-            installed
-            async for host, installed in CooperativeIterator(self.reports.hosts_with_certificate(certificate.id))
-            if installed.lacks_chain or self.reports.deployment_state(host, installed, certificate).needs_attention
+        return [
+            status
+            async for status in CooperativeIterator(statuses)
+            if status.describe_second_certificate(certificate) or not self._is_shown_by_host(status, certificate)
         ]
-        compared = faulty[:MAX_COMPARED_HOSTS]
-        return [status async for status in CooperativeIterator(failing) if _has_unreported_fault(status, compared)]
+
+    def _is_shown_by_host(self, status: EndpointStatus, certificate: Certificate) -> bool:
+        """Return True if an automatic endpoint has no problem, or the row of its site's host shows every problem."""
+        problems = status.state.problems
+        if not (problems and isinstance(status.endpoint, AutomaticEndpoint)):
+            return not problems
+        for host in self.reports.reports_of_host(certificate.owner, status.endpoint.site_host):
+            for installed in host.report.certificates:
+                if installed.build_certificate_key(host.owner) != certificate.key:
+                    continue
+                if installed.lacks_chain or self.reports.deployment_state(host, installed, certificate).needs_attention:
+                    return all(is_explained_by_site_host(problem.code, status, installed) for problem in problems)
+        return False
 
     async def _list_endpoint_keys(self, certificate: Certificate) -> list[str]:
         """Return the endpoints that should serve a certificate, or have served a version under any ID."""
@@ -122,13 +131,6 @@ class DeploymentCollector:
         for name in (certificate.key, *list_version_keys(certificate)):
             keys.update(await self.deps.references.find_keys(Relation.ENDPOINT_SERVES_CERTIFICATE, name))
         return sorted(keys)
-
-
-def _has_unreported_fault(status: EndpointStatus, faulty: Sequence[InstalledCertificate]) -> bool:
-    return not all(
-        any(is_reported_by_host(problem.code, status, installed) for installed in faulty)
-        for problem in status.state.problems
-    )
 
 
 def _merge_monitored_copy(download: DownloadStatus, endpoint: Place) -> Place:

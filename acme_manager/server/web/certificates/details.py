@@ -45,7 +45,7 @@ from acme_manager.server.actions.certificates.deleted import (
     may_restore_certificate,
     restore_deleted_certificate,
 )
-from acme_manager.server.actions.certificates.deployments import query_deployments
+from acme_manager.server.actions.certificates.deployments import describe_second_certificates, query_deployments
 from acme_manager.server.actions.certificates.details import (
     StoredChainAndVersions,
     audit_and_require_scope,
@@ -239,6 +239,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lookalikes": services.access.owners.find_confusable_owners() if viewer.sees_all else {},
         "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
+        "second_certificates": describe_second_certificates(viewer, record),
         "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
         "dane": services.features.tlsa.build_dane_summary(record),

@@ -93,22 +93,23 @@ class AutomaticEndpointUpdater:
     async def _plan(self, stored: Mapping[str, MonitoredName]) -> dict[str, MonitoredName]:
         started_at = trio.current_time()
         site_hosts = SiteHosts()
-        deployments = list[tuple[str, InstalledCertificate, str]]()  # with the enrolled name and the certificate key
+        deployments = list[tuple[str, InstalledCertificate, Certificate]]()  # with the host's enrolled name
         async for host in CooperativeIterator(tuple(self._reports.all_reports().values())):
             enrolled_name = self._token_users.get_enrolled_name(host)
             site_hosts.add_host(host, enrolled_name)
             async for installed in CooperativeIterator(host.report.certificates):
-                site_hosts.add_certificate(host, installed)
-                deployments.append((enrolled_name, installed, installed.build_certificate_key(host.owner)))
+                certificate = self._deps.state.certificates.get(installed.build_certificate_key(host.owner))
+                is_outdated = certificate is not None and self._reports.is_outdated(installed, certificate)
+                site_hosts.add_certificate(host, installed, is_outdated=is_outdated)
+                if certificate is not None:
+                    deployments.append((enrolled_name, installed, certificate))
         plan = NamePlan(site_hosts, can_store_hosts=self._deps.ring.get_data_format() >= formats.SITE_HOSTS)
         async for name in CooperativeIterator(await self._end_deleted_sites(stored.values(), site_hosts)):
             plan.keep(name, await self._find_certificate(name))
         held_certificate_keys = set[str]()
-        async for enrolled_name, installed, certificate_key in CooperativeIterator(deployments):
-            certificate = self._deps.state.certificates.get(certificate_key)
-            if certificate is not None:
-                plan.add_sites(enrolled_name, installed, certificate)
-                held_certificate_keys.add(certificate.key)
+        async for enrolled_name, installed, certificate in CooperativeIterator(deployments):
+            plan.add_sites(enrolled_name, installed, certificate)
+            held_certificate_keys.add(certificate.key)
         plan.finish()
         async for key in CooperativeIterator(tuple(plan.names)):
             plan.assign_hosts(key)
@@ -213,7 +214,7 @@ class AutomaticEndpointUpdater:
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             served = installed.served
-            probe = None if served is None else (served.ok, served.faults, installed.lacks_chain)
+            probe = None if served is None else (served.ok, served.serial, served.faults, installed.lacks_chain)
             results[certificate_key] = (installed.verified_sites, installed.check, probe, bool(installed.unseen))
             if installed.verified_sites or (served is not None and served.ok):
                 verified_keys.append(certificate_key)

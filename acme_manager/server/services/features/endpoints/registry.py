@@ -16,6 +16,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, ServedNam
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.automatic import MonitoredName
+from acme_manager.domain.endpoints.automatic_rules import serves_only_other_certificates
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
 from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import (
@@ -30,6 +31,7 @@ from acme_manager.domain.endpoints.status import (
     build_endpoint_reason,
     evaluate_endpoint,
     list_unmonitored_names,
+    split_monitorable_names,
 )
 from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.relations import NotIndexed, Relation
@@ -99,6 +101,7 @@ class EndpointRegistry:
         self.endpoints = self.settings.table
         self.states = self.results.table
         self._statuses: dict[str, EndpointStatus] = {}  # by ID
+        self._statuses_before_retry: dict[str, EndpointStatus] = {}  # by ID; one timeout must not predict an outage
         self._problem_ids: set[str] = set()
         self._ids_by_certificate: dict[str, set[str]] = {}
         self._certificate_listeners: list[Callable[[str], None]] = []
@@ -210,6 +213,8 @@ class EndpointRegistry:
 
     def verify_certificate(self, certificate: Certificate) -> EndpointEvidence:
         """Return what a certificate's endpoints show about the deployment of its current version."""
+        if self._is_served_elsewhere(certificate):
+            return EndpointEvidence.SERVED_ELSEWHERE
         statuses = self.list_statuses_of_certificate(certificate.key)
         statuses = [status for status in statuses if status.is_deployment_of(certificate.key)]
         if not statuses:
@@ -223,6 +228,17 @@ class EndpointRegistry:
             if status.state.problems or not is_current:
                 return EndpointEvidence.INSUFFICIENT
         return EndpointEvidence.VERIFIED
+
+    def _is_served_elsewhere(self, certificate: Certificate) -> bool:
+        """Return True if every name has an endpoint, and all endpoints serve only other valid certificates."""
+        statuses = []
+        for endpoint_id in self._ids_by_certificate.get(certificate.key, ()):
+            status = self._statuses_before_retry.get(endpoint_id) or self._statuses[endpoint_id]
+            if not (status.endpoint.is_automatic and serves_only_other_certificates(status, certificate)):
+                return False
+            statuses.append(status)
+        hosts, other_names = split_monitorable_names(certificate)
+        return bool(statuses) and not other_names and {status.endpoint.host for status in statuses}.issuperset(hosts)
 
     def iter_problem_statuses(self) -> Iterator[EndpointStatus]:
         """Return the statuses of all endpoints that have a problem."""
@@ -277,11 +293,15 @@ class EndpointRegistry:
 
     def _update_status(self, key: str) -> None:
         endpoint_id = key.rpartition("/")[2]
+        previous = self._statuses_before_retry.pop(endpoint_id, None) or self._statuses.get(endpoint_id)
         certificate_keys = self._remove_status(endpoint_id)
         endpoint = self.get_endpoint(key)
         if endpoint is not None:
             status = evaluate_endpoint(endpoint, self.states.get(key) or EndpointState(), self._deps.clock.now())
             self._add_status(endpoint_id, status)
+            is_retrying = 0 < status.state.failures < FAILURES_BEFORE_ALERT or not status.state.checked_at
+            if is_retrying and previous is not None and previous.state.certificates:
+                self._statuses_before_retry[endpoint_id] = previous
             certificate_keys |= status.certificate_keys
         for certificate_key in certificate_keys:
             for listener in self._certificate_listeners:

@@ -27,14 +27,16 @@ class SiteHosts:
         self._enrolled_names[host.owner, host.report.host] = enrolled_name
         self._enrolled_names.setdefault((host.owner, enrolled_name), enrolled_name)
 
-    def add_certificate(self, host: HostReport, installed: InstalledCertificate) -> None:
-        """Add the sites of one entry of a host's report."""
+    def add_certificate(self, host: HostReport, installed: InstalledCertificate, *, is_outdated: bool) -> None:
+        """Add the sites of one entry of a host's report. With `is_outdated`, the host lacks the current version."""
         certificate_key = installed.build_certificate_key(host.owner)
         is_unused = installed.served is None and not installed.unseen
         if not (is_unused or has_complete_site_list(installed)):
             self._certificates_with_unknown_sites.add(certificate_key)
         for site in parse_verified_sites(installed):
             self._verifying_hosts[host.owner, site.host, site.port].append(host.report.host)
+            if is_outdated:
+                self._failing_hosts[host.owner, site.host, site.port].append(host.report.host)
             if site.application_protocol:
                 self._ports_without_sites.add((certificate_key, site.port))
         faults = installed.served.faults if installed.served else None

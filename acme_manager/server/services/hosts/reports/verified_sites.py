@@ -10,6 +10,8 @@ from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.domain.certificates.names import is_single_dns_name
 from acme_manager.domain.hosts.host_report import MAX_VERIFIED_SITES, InstalledCertificate
 
+_MAX_NAMES_IN_COMMAND = 10
+
 
 def parse_verified_sites(installed: InstalledCertificate) -> list[ProbeTarget]:
     """Return the sites at which an agent has got a certificate."""
@@ -18,6 +20,13 @@ def parse_verified_sites(installed: InstalledCertificate) -> list[ProbeTarget]:
         with suppress(InvalidRequest):  # a later agent may know further protocols
             sites.append(parse_probe_target(text))
     return sites
+
+
+def list_site_names(installed: InstalledCertificate) -> list[str]:
+    """Return the valid DNS names that a host reports for a certificate, the main name first; nothing if too many."""
+    names = dict.fromkeys([installed.domain, *(site.host for site in parse_verified_sites(installed))])
+    valid_names = list(filter(is_single_dns_name, names))
+    return valid_names if len(valid_names) <= _MAX_NAMES_IN_COMMAND else []
 
 
 def has_complete_site_list(installed: InstalledCertificate) -> bool:

@@ -17,6 +17,7 @@ from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionInputs
 from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.reasons import list_certificate_reasons
+from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
 from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
@@ -117,8 +118,9 @@ class CertificateHealthIndex:
     def update_row(self, row: CatalogueRow, now: datetime) -> None:
         """Store the health of a row that was added."""
         reasons = list(row.own_reasons)
-        for source in self.obstacle_sources:
-            reasons += source.list_health_reasons(row, now)
+        if row.runbook_key != SERVED_ELSEWHERE_KEY:  # an obstacle would predict an outage
+            for source in self.obstacle_sources:
+                reasons += source.list_health_reasons(row, now)
         health = evaluate_health(reasons, now, is_verified=row.is_verified)
         if health is row.health:
             return

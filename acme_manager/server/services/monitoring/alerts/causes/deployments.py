@@ -9,13 +9,13 @@ from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.assumed import DownloadStatus
-from acme_manager.domain.endpoints.automatic_rules import MAX_COMPARED_HOSTS, is_reported_by_host
+from acme_manager.domain.endpoints.automatic_rules import is_explained_by_site_host
 from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import (
     is_quoted_by_probe,
     quotes_order_error,
@@ -59,9 +59,9 @@ class DeploymentCauses:
         self._unreported: dict[tuple[str, str], str] = {}  # by the host's alert key and the certificate key
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
-        self._missing_chains: dict[tuple[str, str], str] = {}  # by certificate key and host name
-        self._faulty_hosts = defaultdict[str, list[tuple[str, InstalledCertificate]]](list)  # by certificate key
+        self._missing_chains = defaultdict[str, dict[str, Problem]](dict)  # in the same way
         self._uncovered_names: dict[tuple[str, str], str] = {}  # by certificate key and name
+        self._stopped_hosts: dict[tuple[str, str], HostStatus] = {}  # by owner and name
         self._deletions: dict[str, str] = {}  # by certificate key
         self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
@@ -82,17 +82,16 @@ class DeploymentCauses:
     def _add_host_problem(self, problem: Problem, facts: HostFacts) -> None:
         if facts.kind in _STOPPED_AGENT_KINDS:
             self._stopped_agents[facts.host.alert_key] = problem.key
+            self._stopped_hosts[facts.host.owner, facts.host.name] = facts.host
         if facts.kind is HostProblemKind.UNREPORTED:
             for deployment in facts.host.unreported:
                 self._unreported[facts.host.alert_key, deployment.id.key] = problem.key
         if facts.kind is HostProblemKind.MANUAL_STEPS:
             self._manual_steps[facts.host.alert_key] = problem.key
         if facts.kind is HostProblemKind.MISSING_CHAIN:
-            self._missing_chains[facts.certificate_key, facts.host.name] = problem.key
+            self._missing_chains[facts.certificate_key][facts.host.name] = problem
         elif facts.certificate_key:
             self._deployments[facts.certificate_key][facts.host.name] = problem
-        if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN}:
-            self._add_faulty_host(problem.key, facts)
         if facts.kind is HostProblemKind.DELETED:
             self._deletions.setdefault(facts.certificate_key, problem.key)
 
@@ -117,10 +116,13 @@ class DeploymentCauses:
 
     def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
         """Return the cause of an endpoint's problem, if one cause explains what all its addresses serve."""
-        if isinstance(status.endpoint, AutomaticEndpoint):
-            for key, installed in self._faulty_hosts[status.endpoint.source_certificate]:
-                if is_reported_by_host(code, status, installed):
-                    return key
+        endpoint = status.endpoint
+        if not isinstance(endpoint, AutomaticEndpoint):
+            return self._find_cause_of_served_version(code, status)
+        cause = self._find_site_host_problem(code, status, endpoint) or self._find_cause_of_served_version(code, status)
+        return cause or self._find_stopped_site_host(code, status, endpoint)
+
+    def _find_cause_of_served_version(self, code: str, status: EndpointStatus) -> str:
         if code == EndpointProblemCode.OUTDATED and status.endpoint.certificate in self._deletions:
             return self._deletions[status.endpoint.certificate]
         versions = {(served.managed, served.serial) for served in status.state.certificates}
@@ -147,10 +149,25 @@ class DeploymentCauses:
             return self._installation.find_active(f"{group} {status.endpoint.key}")
         return cause
 
-    def _add_faulty_host(self, problem_key: str, facts: HostFacts) -> None:
-        hosts = self._faulty_hosts[facts.certificate_key]
-        if len(hosts) < MAX_COMPARED_HOSTS:
-            hosts.append((problem_key, self._get_deployment(facts.host, facts.certificate_key).installed))
+    def _find_site_host_problem(self, code: str, status: EndpointStatus, endpoint: AutomaticEndpoint) -> str:
+        """Return the faulty deployment on the host that has an automatic endpoint's site."""
+        certificate_key = endpoint.source_certificate
+        for problems in (self._deployments[certificate_key], self._missing_chains[certificate_key]):
+            problem = problems.get(endpoint.site_host)
+            if problem is not None and isinstance(problem.facts, HostFacts):
+                installed = self._get_deployment(problem.facts.host, certificate_key).installed
+                if is_explained_by_site_host(code, status, installed):
+                    return problem.key
+        return ""
+
+    def _find_stopped_site_host(self, code: str, status: EndpointStatus, endpoint: AutomaticEndpoint) -> str:
+        """Return the offline, disconnected or refused host that has an automatic endpoint's site."""
+        host = self._stopped_hosts.get((endpoint.owner, endpoint.site_host))
+        deployment = host.deployments_by_key.get(endpoint.source_certificate) if host else None
+        if host is None or deployment is None:
+            return ""
+        is_explained = is_explained_by_site_host(code, status, deployment.installed, is_agent_stopped=True)
+        return self._stopped_agents[host.alert_key] if is_explained else ""
 
     def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
         """Return the problem of the host that an endpoint's address names, if both serve the same old version.
@@ -210,8 +227,8 @@ class DeploymentCauses:
                     return deletion.key if deletion else ""
         certificate_key = f"{host.owner}/{step.certificate}"
         lacks_chain = step.code == ManualStepCode.MISSING_CHAIN
-        if lacks_chain and (certificate_key, host.name) in self._missing_chains:
-            return self._missing_chains[certificate_key, host.name]
+        if lacks_chain and host.name in self._missing_chains[certificate_key]:
+            return self._missing_chains[certificate_key][host.name].key
         if certificate_key in self._certificates:
             key, case = self._certificates[certificate_key]
             error = case.condition.error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import ActiveAlert
-from acme_manager.domain.alerts.advice import AdviceStep
+from acme_manager.domain.alerts.advice import AdviceStep, fill_argument
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
@@ -27,6 +28,7 @@ from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
+from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
 from acme_manager.server.services.hosts.status.evaluator import (
     HostDeployment,
     HostState,
@@ -344,7 +346,12 @@ def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
     reason = f"Affected hosts: {_format_names(group)}" if group.count > 1 else ""
     page = _build_group_url(group, deployment.title)
     text = build_runbook_text(code, host.name, deployment.title, reason=reason, page=page)
-    return text if deployment.revoked else replace(text, deleted=deployment.id.key)
+    if deployment.revoked:
+        return text
+    names = list_site_names(deployment.installed)
+    if names:
+        text = text.with_advice(text.reason, fill_argument(text.steps, "NAMES", shlex.quote(",".join(names))))
+    return replace(text, deleted=deployment.id.key)
 
 
 def _describe_offline(code: str, group: _HostGroup) -> AlertText:

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import partial
+
+from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.text import AlertText
+from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.status.refusal import find_refusal
@@ -14,6 +21,7 @@ from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _ALERT_KEY = "refused agents"
 _MAX_LISTED_ADDRESSES = 10
+_REPEAT_INTERVAL = timedelta(weeks=1)
 
 
 async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
@@ -43,4 +51,21 @@ async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
     if len(hosts_by_address) > len(addresses):
         reason += ", and from further addresses"
     since = from_unix_milliseconds(agents[0].first_at)
-    return [Problem(key=_ALERT_KEY, code=_ALERT_KEY, reason=reason, since=since, fix=Fix("hosts"))]
+    return [
+        Problem(
+            key=_ALERT_KEY,
+            code=_ALERT_KEY,
+            reason=reason,
+            since=since,
+            fix=Fix("hosts"),
+            describe=partial(_describe, state.now),
+        )
+    ]
+
+
+def _describe(now: datetime, problems: Sequence[Problem], reader: Reader) -> AlertText:
+    """Repeat the notification regularly, because no predicted outage causes reminders."""
+    since = problems[0].since or now
+    repeats = (now - since) // _REPEAT_INTERVAL
+    repeated_at = since + repeats * _REPEAT_INTERVAL if repeats > 0 else None
+    return replace(describe_from_runbook(problems, reader), repeated_at=repeated_at)

@@ -450,6 +450,17 @@ async def test_replaced_secret_warns_without_changing_the_host_until_the_host_ha
         assert [alert.runbook_key for alert in (await site.list_alerts()).values()] == ["host secret superseded"]
 
 
+async def test_warning_about_refused_agents_is_repeated_every_week():
+    async with open_site() as site:
+        repeats = []
+        for day in range(16):
+            await site.go_to_day(day)
+            await site.call_as_agent("unknown")
+            repeats += [alert.worse for alert in (await site.list_alerts()).values()]
+        assert repeats[0] is None
+        assert len(set(repeats)) == 3
+
+
 async def test_only_a_new_token_from_the_same_address_ends_the_warning():
     async with open_site() as site:
         _, neighbor_bearer = await site.create_token()
