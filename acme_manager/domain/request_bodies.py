@@ -294,6 +294,10 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `failed_credentials` names the DNS credentials that an administrator must correct.
     `rejected_domains` are the names for which the DNS provider has rejected these credentials.
     `has_external_redirect` means that an HTTP-01 request is redirected to a host or port that only the CA follows.
+    `has_passed_lookups` means that the result is unknown only because the DNS provider can't be tested without a write.
+    `names` are the names that the result is about, and `runbook_key` is the entry for the cause of an HTTP-01 failure.
+    `reached_addresses` have passed an HTTP-01 request to this server, and `failed_address` has given a wrong answer.
+    `hosts` are the enrolled hosts that have probably given that answer. With `is_own_host`, an enrolled host did.
     `host` is an enrolled host, as `<owner>/<name>`, and `command` is the command from `remedy` to run on that host.
     """
 
@@ -306,6 +310,13 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     failed_credentials: str = ""
     rejected_domains: tuple[str, ...] = ()
     has_external_redirect: bool = False
+    has_passed_lookups: bool = False
+    names: tuple[str, ...] = ()
+    runbook_key: str = ""
+    reached_addresses: tuple[str, ...] = ()
+    failed_address: str = ""
+    hosts: tuple[str, ...] = ()
+    is_own_host: bool = False
     host: str = ""
     command: str = ""
 
@@ -323,6 +334,7 @@ def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> lis
             result,
             detail=f"{format_truncated_name_list(affected_names)}: {result.detail}",
             rejected_domains=tuple(rejected_domains[result]),
+            names=tuple(affected_names),
         )
         for result, affected_names in names.items()
     ]

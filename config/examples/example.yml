@@ -59,6 +59,10 @@ common:
   # Run as a read-only copy, to test a restore. Set this before you run `restore`.
   # test_copy: false
 
+  # Test the renewal of each certificate once a day, without an order, and raise an alert if the renewal would fail
+  # (docs/certificates/renewal.md). Default: true.
+  # renewal_tests: true
+
   # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
   # tlsa_check: true
 

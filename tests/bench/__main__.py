@@ -32,6 +32,7 @@ _BENCHES = {
     "sync": "acme-manager-client sync on a host with many sites, next to certbot; needs root",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
+    "renewal-tests": "CPU time of the daily renewal tests of 10,000 certificates; needs root",
     "endpoints": "CPU time of routine checks; orders and pages while 5,000 endpoints are checked, half hanging",
     "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
     "ui": "pages of the web UI in a browser",
@@ -77,17 +78,17 @@ _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("idle", "issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
-    "pebble": ("pebble", (*_CA, "start", "sync")),
-    "named": ("bind9", (*_CA, "start", "plugins", "sync")),
+    "pebble": ("pebble", (*_CA, "start", "sync", "renewal-tests")),
+    "named": ("bind9", (*_CA, "start", "plugins", "sync", "renewal-tests")),
     "lego": ("lego", ("lego", "plugins")),
     "certbot": ("certbot", ("certbot", "sync")),
     "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("sync",)),
-    "nginx": ("nginx-light", ("sync",)),
-    "systemd-nspawn": ("systemd-container", ("sync",)),
+    "nginx": ("nginx-light", ("sync", "renewal-tests")),
+    "systemd-nspawn": ("systemd-container", ("sync", "renewal-tests")),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
-    "curl": ("curl", ("connections", "sync")),
+    "curl": ("curl", ("connections", "sync", "renewal-tests")),
     "wrk": ("wrk", ("api",)),
-    "ip": ("iproute2", ("sites", "sync")),
+    "ip": ("iproute2", ("sites", "sync", "renewal-tests")),
     "chromium-headless-shell": ("chromium-headless-shell", ("ui",)),
 }
 

@@ -38,6 +38,7 @@ from tests.bench.large_requests import bench_requests
 from tests.bench.leader_faults import bench_busy, bench_crashes, bench_stalls
 from tests.bench.planned_stops import bench_planned_stops
 from tests.bench.plugins import bench_plugins
+from tests.bench.renewal_tests import bench_renewal_tests
 from tests.bench.renewals import bench_renewals
 from tests.bench.ring import bench_ring
 from tests.bench.ring_start import bench_cold_start
@@ -96,6 +97,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
+        "renewal-tests": bench_renewal_tests,
         "endpoints": partial(bench_endpoints, 5000, max(given.seconds, 30)),
         "connections": partial(bench_connections, given.connections, sources),
         "ui": partial(bench_ui, rounds),

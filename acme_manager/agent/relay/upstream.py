@@ -14,7 +14,7 @@ import trio
 
 from acme_manager.agent.relay.settings import RelaySettings, read_relay_settings
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.common.net.pool import ProxyAwareHttpTransport, read_response_body
 
 _log = structlog.get_logger(__name__)
@@ -36,7 +36,7 @@ class RelayResponse(NamedTuple):
     location: str = ""
 
 
-_NO_SERVER = RelayResponse(HTTPStatus.BAD_GATEWAY, b"the relay has no answer from the server\n")
+_NO_SERVER = RelayResponse(HTTPStatus.BAD_GATEWAY, RELAY_WITHOUT_SERVER)
 
 
 class ChallengeFetcher:

@@ -210,6 +210,7 @@ class CommonConfig:
     revoke_by_default: bool = False  # true: API updates and deletions that omit `revoke` revoke the old certificate
     test_copy: bool = False  # true: a read-only copy for testing a restore (domain/cluster/copy_mode.py)
     issuers_from_file_only: bool = False  # true: issuers and DNS credentials in storage are neither used nor accepted
+    renewal_tests: bool = True  # test the renewal of each certificate once a day
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints
     automatic_endpoints: bool = False  # true: monitor the names that agents have verified; `init` writes true

@@ -133,6 +133,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 35 | reports can have `old_clients`, and discovered certificates `replaced_by`; older nodes work without both |
 | 36 | the bindings of tokens have `grants`; older leaders would drop them, and an undo would leave the access |
 | 37 | stored issuers can have a `default_profile`; older leaders would order without it, and drop the field |
+| 37 | `renewal-tests/`, from which alerts follow; older leaders would not update the results |
 | 37 | host reports can have `sites`; older leaders would drop the sites, and end the alerts about their names |
 | 37 | host tokens and install commands can have a `sync_permission`; older leaders would drop the field |
 | 37 | the ports of automatic endpoints can have a `host`; older leaders would not keep the field current |
@@ -240,6 +241,7 @@ DEFAULT_PROFILES = 37
 SITE_SYNC = 37
 REPORTED_SITES = 37
 SITE_HOSTS = 37
+RENEWAL_TESTS = 37
 NEWEST = 37
 
 RECORD_OWNER = ".acme-manager"

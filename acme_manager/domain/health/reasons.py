@@ -46,6 +46,7 @@ class ReasonCode(enum.StrEnum):
     """The codes of the reasons that have neither a ConditionCode nor an EndpointProblemCode."""
 
     RENEWAL_BLOCKED = "renewal_blocked"
+    RENEWAL_TEST_FAILED = "renewal_test_failed"
     HOST_NOT_UPDATED = "host_not_updated"
     CHAIN_NOT_SERVED = "chain_not_served"
     NAME_NOT_COVERED = "name_not_covered"
@@ -60,6 +61,7 @@ class ReasonCode(enum.StrEnum):
 REASON_LABELS: Mapping[str, str] = {
     **{code.value: get_condition_label(code) for code in ConditionCode},
     ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
+    ReasonCode.RENEWAL_TEST_FAILED.value: "Renewal would fail",
     ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
     ReasonCode.CHAIN_NOT_SERVED.value: "Chain not served",
     ReasonCode.NAME_NOT_COVERED.value: NAME_NOT_COVERED_LABEL,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import datetime
@@ -17,6 +18,7 @@ from typing_extensions import override
 from acme_manager.common.errors import DnsCredentialsMissing, DnsFailed, DnsTestPostponed
 from acme_manager.common.ports.challenges import Challenge
 from acme_manager.common.ports.issuance import IssuerMetadata
+from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.names import (
     Identifier,
@@ -50,18 +52,58 @@ from acme_manager.server.dns.solver import Dns01Solver, DnsProgressObserver
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 
 _MAX_CONCURRENT_CHECKS = 16
+_HOSTED_ZONE_TTL_SECONDS = 86400.0
+_MAX_CACHED_HOSTED_ZONES = 100_000
+
+
+class HostedZoneCache:
+    """Lets many checks ask a DNS provider once a day about each zone, for each set of credentials."""
+
+    def __init__(self) -> None:
+        self._zones = ExpiringCache[str](_HOSTED_ZONE_TTL_SECONDS, _MAX_CACHED_HOSTED_ZONES)
+        self._failures: dict[str, DnsFailed] = {}
+        self._locks = defaultdict[str, trio.Lock](trio.Lock)
+
+    def forget_failures(self) -> None:
+        """Have the next checks ask again where a provider has failed. Call this while no check runs."""
+        self._failures.clear()
+        self._locks.clear()
+
+    async def find_hosted_zone(
+        self, provider: ZoneAwareDnsProvider, binding: DnsProviderBinding, name: str, zone: str
+    ) -> str:
+        """Return the provider's zone for a name that public DNS has in `zone`. Raises DnsFailed."""
+        key = f"{binding.provider} {binding.credentials} {zone}"
+        async with self._locks[key]:
+            if key in self._failures:
+                raise self._failures[key]
+            if self._zones.get(key) is not None:
+                return zone
+            try:
+                hosted_zone = await provider.find_hosted_zone(name)
+            except DnsFailed as error:
+                self._failures[key] = error
+                raise
+            if hosted_zone == zone:  # another answer may hold only for this name
+                self._zones.put(key, zone)
+            return hosted_zone
 
 
 async def check_dns01_prerequisites(
-    factory: DnsSolverFactory, solver: Dns01Solver, identifiers: Collection[Identifier], account: str
+    factory: DnsSolverFactory,
+    solver: Dns01Solver,
+    identifiers: Collection[Identifier],
+    account: str,
+    hosted_zones: HostedZoneCache | None = None,
 ) -> list[PreflightResult]:
     """Find out where each name's record belongs, and whether the provider manages that zone."""
+    zones = hosted_zones or HostedZoneCache()
 
     async def check_identifier(identifier: Identifier) -> list[tuple[str, PreflightResult]]:
         try:
             return [
                 (identifier.base, finding)
-                for finding in await _check_identifier_record_targets(factory, solver, identifier, account)
+                for finding in await _check_identifier_record_targets(factory, solver, identifier, account, zones)
             ]
         except DnsFailed as error:
             return [(identifier.base, PreflightResult(check=DNS_01_TYPE, ok=None, detail=str(error)))]
@@ -72,7 +114,7 @@ async def check_dns01_prerequisites(
 
 
 async def _check_identifier_record_targets(
-    factory: DnsSolverFactory, solver: Dns01Solver, identifier: Identifier, account: str
+    factory: DnsSolverFactory, solver: Dns01Solver, identifier: Identifier, account: str, zones: HostedZoneCache
 ) -> list[PreflightResult]:
     """Return the findings for the first target at which the record can be written, or else for the first target.
 
@@ -80,7 +122,7 @@ async def _check_identifier_record_targets(
     """
     name = build_txt_record_name(identifier, account)
     targets = await solver.find_txt_record_targets(name)
-    results = [await _check_providers_for_target(factory, solver, name, target) for target in targets]
+    results = [await _check_providers_for_target(factory, solver, name, target, zones) for target in targets]
     chosen = next((findings for findings in results if findings[0].ok is not False), results[0])
     if targets[0] == name:
         return [*chosen, *await _check_wildcard_address_shadowing(factory, identifier.base)]
@@ -112,7 +154,7 @@ async def _check_wildcard_address_shadowing(factory: DnsSolverFactory, name: str
 
 
 async def _check_providers_for_target(
-    factory: DnsSolverFactory, solver: Dns01Solver, name: str, target: str
+    factory: DnsSolverFactory, solver: Dns01Solver, name: str, target: str, zones: HostedZoneCache
 ) -> list[PreflightResult]:
     try:
         bindings = solver.select_provider_bindings(target)
@@ -124,7 +166,9 @@ async def _check_providers_for_target(
                 check=DNS_01_TYPE, ok=False, detail=str(error), remedy=remedy, zone_without_credentials=zone
             )
         ]
-    findings = [await _check_provider_hosts_zone(factory, solver, binding, name, target) for binding in bindings]
+    findings = [
+        await _check_provider_hosts_zone(factory, solver, binding, name, target, zones=zones) for binding in bindings
+    ]
     if len(bindings) == 1:
         return findings
     return [
@@ -158,7 +202,13 @@ def _make_unusable_provider_finding(
 
 
 async def _check_provider_hosts_zone(
-    factory: DnsSolverFactory, solver: Dns01Solver, binding: DnsProviderBinding, name: str, target: str
+    factory: DnsSolverFactory,
+    solver: Dns01Solver,
+    binding: DnsProviderBinding,
+    name: str,
+    target: str,
+    *,
+    zones: HostedZoneCache,
 ) -> PreflightResult:
     try:
         provider = await solver.get_provider_for_binding(binding, target)
@@ -178,9 +228,9 @@ async def _check_provider_hosts_zone(
     location = f"the _acme-challenge record belongs {cname_note}in zone {zone}"
     if not isinstance(provider, ZoneAwareDnsProvider):
         detail = f"{location}; the DNS provider's write access is not tested until the order is placed"
-        return PreflightResult(check=DNS_01_TYPE, ok=None, detail=detail)
+        return PreflightResult(check=DNS_01_TYPE, ok=None, detail=detail, has_passed_lookups=True)
     try:
-        hosted_zone = await provider.find_hosted_zone(target)
+        hosted_zone = await zones.find_hosted_zone(provider, binding, target, zone)
     except DnsFailed as error:
         if error.cause != "zone":
             return _make_unusable_provider_finding(factory, error, binding.credentials, name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import errno
 import socket
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,11 +14,12 @@ import httpx
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import PROBE_TOKEN
+from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
 _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
@@ -29,15 +29,6 @@ _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_PATH_CHARACTERS = 100
 _GATEWAY_ERRORS = frozenset({502, 503, 504})
 _NO_IPV6_ERRORS = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH})
-
-
-class Http01Fault(enum.StrEnum):
-    """Why a challenge request does not reach this server. Each value is the key of the runbook entry with the fix."""
-
-    NO_ROUTE = "no challenge route"
-    REDIRECTED = "challenge redirected"
-    ROUTE_FAILS = "challenge route fails"
-    UNREACHABLE = "port 80 unreachable"
 
 
 @attrs.frozen
@@ -50,6 +41,8 @@ class ReachabilityResult:
     final_url: str = ""  # of a probe that has not reached this server
     has_external_redirect: bool = False
     server_lacks_ipv6: bool = False  # so the address was not probed
+    failed_address: str = ""  # has given a wrong answer
+    reached_addresses: tuple[str, ...] = ()  # have passed the request to this server
 
     @property
     def remedy(self) -> str:
@@ -103,10 +96,17 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
 
     The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
     """
-    results = await map_concurrently(
-        lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), addresses[:_MAX_ADDRESSES]
+    probed = addresses[:_MAX_ADDRESSES]
+    results = await map_concurrently(lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), probed)
+    by_address = dict(zip(probed, results, strict=True))
+    address = next(
+        address for verdict in (False, True, None) for address in probed if by_address[address].ok is verdict
     )
-    return next(result for verdict in (False, True, None) for result in results if result.ok is verdict)
+    return attrs.evolve(
+        by_address[address],
+        failed_address=address if by_address[address].ok is False else "",
+        reached_addresses=tuple(address for address in probed if by_address[address].ok),
+    )
 
 
 async def probe_name_challenge(domain: str, address: str, challenge: ChallengeWithValue) -> ReachabilityResult:
@@ -151,7 +151,7 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
     def describe_failure(ok: bool | None, detail: str, fault: Http01Fault) -> ReachabilityResult:
         if is_redirected:
             detail = f"after a redirect to port {443 if url.scheme == 'https' else 80}, {detail}"
-            if fault is not Http01Fault.ROUTE_FAILS:
+            if fault not in {Http01Fault.ROUTE_FAILS, Http01Fault.RELAY_CUT_OFF}:
                 fault = Http01Fault.REDIRECTED
         return ReachabilityResult(ok, detail, fault, _format_url(url))
 
@@ -167,9 +167,7 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
                     status = response.status_code
                     if expectation.is_met(status, body or b""):
                         return ReachabilityResult(True, f"{address} {expectation.success}")
-                    detail = f"{address} {expectation.failure}, which answers with status {status}"
-                    fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
-                    return describe_failure(False, detail, fault)
+                    return describe_failure(False, *_describe_wrong_answer(address, status, body, expectation))
                 url = url.join(response.headers["location"])
                 # A CA would follow the redirect, but this probe does not.
                 if url.host != domain or url.port is not None:
@@ -181,6 +179,15 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
         detail = f"{address} redirects the challenge request too many times"
         return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(url))
     return describe_failure(None, f"{address} does not answer requests from this server", Http01Fault.UNREACHABLE)
+
+
+def _describe_wrong_answer(
+    address: str, status: int, body: bytes | None, expectation: _Expectation
+) -> tuple[str, Http01Fault]:
+    if body == RELAY_WITHOUT_SERVER:
+        return f"the relay at {address} can't reach this server", Http01Fault.RELAY_CUT_OFF
+    fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
+    return f"{address} {expectation.failure}, which answers with status {status}", fault
 
 
 def _format_url(url: httpx.URL) -> str:

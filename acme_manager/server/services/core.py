@@ -88,6 +88,9 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     offboarded_users = OffboardedUsers(deps)
     tokens = Tokens(deps, owners, offboarded_users)
     token_users = TokenUsers(deps=deps, reports=host_reports)
+    host_names = HostNameLookup(
+        state=deps.state, reports=host_reports, token_users=token_users, fetches=activity.fetches
+    )
     restore_reviews = RestoreReviews(deps, activity.fetches)
     host_token_binder = _build_host_token_binder(deps, tokens, audit)
 
@@ -107,6 +110,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         audit=audit,
         certificate_audit=certificate_audit,
         reports=host_reports,
+        host_names=host_names,
         before_create=host_token_binder.update_bindings,
         version_checker=version_checker,
         clients=ports.clients,
@@ -149,9 +153,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         offboarded_users=offboarded_users,
         restore_reviews=restore_reviews,
         token_users=token_users,
-        host_names=HostNameLookup(
-            state=deps.state, reports=host_reports, token_users=token_users, fetches=activity.fetches
-        ),
+        host_names=host_names,
         tokens=tokens,
     )
 

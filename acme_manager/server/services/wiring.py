@@ -107,6 +107,7 @@ from acme_manager.server.services.node_checks.wiring import HealthServices, buil
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
+from acme_manager.server.services.renewal.tester import RenewalTester, schedule_renewal_tests
 from acme_manager.server.services.renewal.wiring import RenewalServices
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks, WorkerRunTracker
@@ -194,6 +195,7 @@ class Services:
     installation_size: InstallationSize
     preflight: PreflightChecker
     renewal_previewer: RenewalPreviewer
+    renewal_tester: RenewalTester
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
@@ -235,6 +237,7 @@ class _AdministrationServices:
     preflight: PreflightChecker
     moves: CertificateMoves
     renewal_previewer: RenewalPreviewer
+    renewal_tester: RenewalTester
     issuer_settings: IssuerSettingsServices
     cleanup: StorageCleanup
 
@@ -420,6 +423,11 @@ def _build_administration(
         preflight=preflight,
         settings=deps.settings,
         dns_status=core.orders.dns_status,
+        responders=core.orders.responders,
+        results=core.orders.renewal_tests,
+    )
+    renewal_tester = schedule_renewal_tests(
+        deps, renewal_previewer.test_in_background, core.orders.renewal_tests, core.host_reports, core.renewal.plans
     )
     issuer_settings = build_issuer_settings_services(
         deps,
@@ -442,6 +450,7 @@ def _build_administration(
         preflight=preflight,
         moves=moves,
         renewal_previewer=renewal_previewer,
+        renewal_tester=renewal_tester,
         issuer_settings=issuer_settings,
         cleanup=cleanup,
     )
@@ -586,6 +595,7 @@ def _collect_services(
         installation_size=status.installation_size,
         preflight=administration.preflight,
         renewal_previewer=administration.renewal_previewer,
+        renewal_tester=administration.renewal_tester,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,

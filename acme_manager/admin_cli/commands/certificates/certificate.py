@@ -305,12 +305,19 @@ def _print_summary(details: JsonObject) -> None:
             ("Renewal reason", renewal.get("reason")),
             ("Renewal note", details["settings"].get("renewal_note")),
             ("Renewal error", renewal.get("last_error")),
+            ("Renewal test", _describe_renewal_test(details.get("renewal_test"))),
             ("Challenge", format_challenge(details["challenge"])),
             ("ACME client", details["acme_client"]),
             ("Labels", details["labels"]),
             ("Storage error", details["storage_error"]),
         ]
     )
+
+
+def _describe_renewal_test(result: JsonObject | None) -> str | None:
+    if not result:
+        return None
+    return "; ".join([f"{result['outcome']}, {format_time_with_distance(result['tested_at'])}", *result["failures"]])
 
 
 def _print_attempt(attempt: JsonObject) -> None:

@@ -28,10 +28,11 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.reasons import parse_reason_filter
+from acme_manager.domain.renewal.renewal_tests import RenewalTestResult
 from acme_manager.domain.request_bodies import RenewParams
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.search import parse_pasted_serial
-from acme_manager.domain.times import parse_rfc3339_to_milliseconds
+from acme_manager.domain.times import format_rfc3339, parse_rfc3339_to_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer, require_viewer
 from acme_manager.server.actions.certificates.copies import CopyUse, download_csr_copy, download_pem_part
 from acme_manager.server.actions.certificates.deployments import query_deployments
@@ -202,6 +203,17 @@ class CertificateDownloadResponse(msgspec.Struct, frozen=True, kw_only=True):
     at: str | None
 
 
+class RenewalTestResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The last renewal test, daily or manual. `outcome` is `passed`, `failed` or `unknown`.
+
+    A failure that puts the certificate at risk is also a reason in `health`, with its advice.
+    """
+
+    outcome: str
+    tested_at: str
+    failures: list[str]
+
+
 class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     """A certificate with its history and deployments, but without its private key.
 
@@ -209,6 +221,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     - `places`: the first 1,000 hosts, endpoints, ACME clients and downloads that have a copy, problems first.
     - `deployments`: the first 1,000 hosts, the worst state first. `/api/v1/hosts?certificate=ID` lists all hosts.
     - `verified_hosts`: how many of the `online_hosts` serve the current version with its chain.
+    - `renewal_test`: null if the renewal has not been tested, or the daily tests are turned off.
     - `tlsa`: the result of the DANE check for each name that has TLSA records.
     - `warnings`: why clients may reject the current version, such as a missing name or an incomplete chain.
     - `storage_error`: why `chain` or `versions` is empty, if storage could not be read.
@@ -224,6 +237,7 @@ class CertificateDetails(CertificateSummary, frozen=True, kw_only=True):
     versions: list[CertificateVersion]
     chain: list[ChainCertificate]
     downloads: list[CertificateDownloadResponse]
+    renewal_test: RenewalTestResponse | None
     tlsa: dict[str, str]
     warnings: list[str]
     storage_error: str
@@ -386,11 +400,20 @@ async def show_certificate_details() -> Response:
         versions=stored.versions,
         chain=stored.chain,
         downloads=downloads,
+        renewal_test=_build_renewal_test_response(app_services.orders.renewal_tests.get(certificate)),
         tlsa=dict(app_services.features.tlsa.build_dane_summary(certificate).statuses),
         warnings=stored.warnings,
         storage_error=stored.read_error,
     )
     return json_response(details)
+
+
+def _build_renewal_test_response(result: RenewalTestResult | None) -> RenewalTestResponse | None:
+    if result is None:
+        return None
+    return RenewalTestResponse(
+        outcome=result.outcome.value, tested_at=format_rfc3339(result.tested_at), failures=result.describe_failures()
+    )
 
 
 @routes.get("/download")

@@ -310,6 +310,14 @@ class IssuanceAttemptLog:
         if attempts:
             self._entries.put(new_id.key, attempts)
 
+    def was_challenge_skipped(self, id: CertificateId) -> bool:
+        """Return True if the latest attempt has succeeded because the CA has reused an earlier validation."""
+        latest = next(iter(self.latest_attempts(id)), {})
+        steps = {step.get("step") for step in latest.get("steps", ())}
+        return (
+            latest.get("outcome") == ISSUED and IssuanceStep.VALIDATED in steps and IssuanceStep.PRESENTED not in steps
+        )
+
     def has_failed_request(self, id: CertificateId) -> bool:
         """Return True if the latest attempt is a failed request to create or edit the certificate."""
         return _is_failed_request(self.get_unsuccessful_attempt(id.key) or {})

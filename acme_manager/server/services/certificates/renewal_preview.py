@@ -19,6 +19,9 @@ from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.orders.acceptance import OrderAcceptance
 from acme_manager.server.services.preflight.check import PreflightChecker
+from acme_manager.server.services.preflight.request import SharedAnswers
+from acme_manager.server.services.preflight.responders import ChallengeResponders
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.settings import Settings
 
 _MAX_CONCURRENT_AGENT_TESTS = 8
@@ -50,6 +53,8 @@ class RenewalPreviewer:
     preflight: PreflightChecker
     settings: Settings
     dns_status: DnsStatusRecords
+    responders: ChallengeResponders
+    results: RenewalTestResults
     _agent_tests: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_AGENT_TESTS), init=False)
 
     async def list_failures_for_agent(self, current: Certificate) -> Sequence[PreflightResult]:
@@ -67,8 +72,29 @@ class RenewalPreviewer:
     async def preview(self, caller: Token | None, current: Certificate, *, preflight: bool) -> RenewalPreview:
         """Check a renewal for a caller who may change the certificate, or (None) for an administrator.
 
-        `preflight` adds the slow checks of the CA, DNS and the challenge. Raises StorageUnavailable.
+        `preflight` adds the slow checks of the CA, DNS and the challenge, and makes the leader record the result.
+        Raises StorageUnavailable.
         """
+        credentials = self.settings.config.dns_credentials
+        preview = await self._run_checks(caller, current, SharedAnswers() if preflight else None)
+        if preflight:
+            self.dns_status.record_renewal_test(credentials, preview.findings)
+            await self._record(current, preview, is_manual=True)
+        return preview
+
+    async def test_in_background(self, current: Certificate, shared: SharedAnswers) -> None:
+        """Test an automatic renewal, and record the result. Raises StorageUnavailable."""
+        preview = await self._run_checks(None, current, shared)
+        await self._record(current, preview, is_manual=False)
+
+    async def _record(self, current: Certificate, preview: RenewalPreview, *, is_manual: bool) -> None:
+        taken_names = await self.responders.find_taken_names(current, preview.findings)
+        self.results.record(current, preview.findings, taken_names, is_manual=is_manual)
+
+    async def _run_checks(
+        self, caller: Token | None, current: Certificate, shared: SharedAnswers | None
+    ) -> RenewalPreview:
+        """Run the version check, and with `shared` also the preflight checks."""
         try:
             requested = self.certificates.validate_renewal(current)
             self.certificates.reject_order_on_hold(caller, requested)
@@ -76,9 +102,8 @@ class RenewalPreviewer:
             return RenewalPreview(findings=[PreflightResult(check="renewal", ok=False, detail=str(error))])
         verdict = await self.acceptance.preview(requested)
         refused = self.acceptance.list_refused_flaws(current)
-        credentials = self.settings.config.dns_credentials
-        findings = await self.preflight.check_renewal(caller, requested, current) if preflight else []
-        self.dns_status.record_renewal_test(credentials, findings)
+        findings = await self.preflight.check_renewal(caller, requested, current, shared) if shared else []
+        findings = self.responders.explain(current, findings)
         findings += _describe_version_check(verdict, refused)
 
         expected = Verdict(flaws=[*verdict.blocking, *verdict.tolerated])

@@ -15,7 +15,7 @@ import msgspec
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -79,6 +79,23 @@ class HostNameLookup:
                     candidates[name].append(match)
         best_matches = {name: _select_best_matches(matches) for name, matches in candidates.items()}
         return {name: matches for name, matches in best_matches.items() if matches}
+
+    def list_hosts_of_certificate(self, certificate: Certificate, name: str, address: str) -> list[AnsweringHost]:
+        """Return the evidence for each host that reports a certificate, also if the host is offline."""
+        addresses = _parse_addresses([address])
+        return [
+            AnsweringHost(
+                host=host,
+                site=_select_sites(host, [name]).get(name),
+                has_address=not addresses.isdisjoint(_parse_addresses(self._iter_source_addresses(host))),
+            )
+            for host, _ in self.reports.hosts_with_certificate(certificate.id)
+            if not host.report.delivering_host
+        ]
+
+    def has_sync_permission(self, host: HostReport) -> bool:
+        """Return True if a host may get certificates for its sites without a person's confirmation."""
+        return any(token.sync_permission is not None for token in self.token_users.list_valid_tokens(host))
 
     def _is_eligible(self, host: HostReport, access: CertificateAccessFilter) -> bool:
         if self.reports.is_offline(host) or select_visible_certificates(self.state, host, access) is None:

@@ -40,6 +40,7 @@ from acme_manager.server.services.orders.driver import ActiveOrder, OrderDriver
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import CertificateSpool
 from acme_manager.server.services.preflight.diagnosis import add_http01_diagnosis
+from acme_manager.server.services.preflight.responders import ChallengeResponders
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 MAX_CONFIRMATION_AGE_SECONDS = 0.25  # a new leader needs longer to start, and the lease is checked anyway
@@ -58,6 +59,7 @@ class CaOrderRunner:
     open_orders: OpenOrders
     version_checker: VersionChecker
     clients: OrderingClients
+    responders: ChallengeResponders
 
     async def run(self, order: ActiveOrder) -> AcceptedChain:
         """Place or resume an order, and return its certificate. Raises the errors of the steps of ports.Issuer."""
@@ -109,7 +111,7 @@ class CaOrderRunner:
                     await self.open_orders.delete_record(self.open_orders.get_record(requested.id))
                 if isinstance(error, DomainValidationFailed):
                     await slot.aclose()  # noqa: ASYNC120 other orders must not wait for the diagnosis
-                    await add_http01_diagnosis(self.deps, ordered, error)  # noqa: ASYNC120 the order has ended
+                    await add_http01_diagnosis(self.deps, self.responders, ordered, error)  # noqa: ASYNC120 the order has ended
                 raise
 
     async def _wait_for_dns(

@@ -12,6 +12,7 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
@@ -27,6 +28,8 @@ from acme_manager.server.services.orders.preparation import OrderPreparer
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecordStore
 from acme_manager.server.services.orders.runner import OrderRunner
 from acme_manager.server.services.orders.writer import IssuedCertificateWriter
+from acme_manager.server.services.preflight.responders import ChallengeResponders
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -48,6 +51,8 @@ class OrderServices:
     version_checker: VersionChecker
     acceptance: OrderAcceptance
     dns_status: DnsStatusRecords
+    renewal_tests: RenewalTestResults
+    responders: ChallengeResponders
 
 
 def build_order_services(  # noqa: PLR0913 one parameter for each dependency
@@ -59,6 +64,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     audit: AuditLog,
     certificate_audit: CertificateAudit,
     reports: HostReportRegistry,
+    host_names: HostNameLookup,
     before_create: BeforeCreateHook,
     version_checker: VersionChecker,
     clients: OrderingClients,
@@ -98,6 +104,8 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
     acceptance = OrderAcceptance(deps, version_checker, store)
+    renewal_tests = RenewalTestResults(deps, activity.attempts)
+    responders = ChallengeResponders(host_names=host_names, reports=reports, results=renewal_tests)
     ca_orders = CaOrderRunner(
         deps=deps,
         spool=spool,
@@ -107,6 +115,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         open_orders=open_orders,
         version_checker=version_checker,
         clients=clients,
+        responders=responders,
     )
     fallback = IssuerFailover(deps)
     preparer = OrderPreparer(
@@ -140,6 +149,8 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         attempts=activity.attempts,
     )
     return OrderServices(
+        renewal_tests=renewal_tests,
+        responders=responders,
         issuing=issuing,
         store=store,
         pending_csrs=PendingCsrStore(deps),

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from acme_manager.common.config.model import AUTO
 from acme_manager.common.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently, run_in_thread_if
 from acme_manager.domain.access.origin import SSO_ACTOR_PREFIX
 from acme_manager.domain.access.restrictions import build_administrator_token
@@ -37,10 +36,11 @@ from acme_manager.domain.request_bodies import PreflightResult, merge_results_by
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.hosts.name_lookup import AnsweringHost, HostNameLookup
@@ -56,6 +56,7 @@ from acme_manager.server.services.preflight.request import (
     CHECK_TIMEOUT_SECONDS,
     IssuerMetadataCache,
     PreflightRequest,
+    SharedAnswers,
     check_caller_authorized,
     check_csr_accepted_by_ca,
     check_domain_typos,
@@ -97,7 +98,7 @@ class SkippedChallengeMonitor:
         candidates = [
             certificate
             async for certificate in certificates.iter_records_cooperatively()
-            if certificate.next_issuer in reusing_issuers and self._was_challenge_skipped(certificate)
+            if certificate.next_issuer in reusing_issuers and self.attempts.was_challenge_skipped(certificate.id)
         ]
         errors = await map_concurrently(
             self._check_challenge_and_log, candidates, max_concurrency=_MAX_CONCURRENT_CHALLENGE_CHECKS
@@ -121,13 +122,6 @@ class SkippedChallengeMonitor:
             for name, facts in facts_by_issuer.items()
             if facts and get_ca_capabilities(facts.caa_identities).reuses_authorizations
         }
-
-    def _was_challenge_skipped(self, certificate: Certificate) -> bool:
-        latest = next(iter(self.attempts.latest_attempts(certificate.id)), {})
-        steps = {step.get("step") for step in latest.get("steps", ())}
-        return (
-            latest.get("outcome") == ISSUED and IssuanceStep.VALIDATED in steps and IssuanceStep.PRESENTED not in steps
-        )
 
     async def _check_challenge_and_log(self, certificate: Certificate) -> str:
         """Return why the challenge would fail, or "" if no problem was found. Logs a problem that is new."""
@@ -237,7 +231,7 @@ class PreflightChecker:
         return await self.host_names.find_answering_hosts(addresses, request.caller.read_access)
 
     async def check_renewal(
-        self, caller: Token | None, requested: Certificate, current: Certificate
+        self, caller: Token | None, requested: Certificate, current: Certificate, shared: SharedAnswers
     ) -> list[PreflightResult]:
         """Return the results of the checks of a renewal, which needs no new permission for its names.
 
@@ -248,9 +242,9 @@ class PreflightChecker:
         params = CertificateParams(**settings)
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller or build_administrator_token(current.owner), params)
-        issuer = IssuerMetadataCache(self.deps.issuers, params.issuer)
+        issuer = shared.issuers.setdefault(params.issuer, IssuerMetadataCache(self.deps.issuers, params.issuer))
         checks = [
-            *self._list_order_checks(request, issuer, probe=self.probe_http01),
+            *self._list_order_checks(request, issuer, probe=self.probe_http01, hosted_zones=shared.hosted_zones),
             ("budget", partial(self._check_rate_limits, request, current, requested if caller else None)),
         ]
         results_by_check = await map_concurrently(partial(_run_check_with_timeout, self.deps.ring.name), checks)
@@ -298,7 +292,12 @@ class PreflightChecker:
         return [result for results in results_by_check for result in results]
 
     def _list_order_checks(
-        self, request: PreflightRequest, issuer: IssuerMetadataCache, *, probe: ReachabilityCheck | None
+        self,
+        request: PreflightRequest,
+        issuer: IssuerMetadataCache,
+        *,
+        probe: ReachabilityCheck | None,
+        hosted_zones: HostedZoneCache | None = None,
     ) -> list[NamedCheck]:
         """Return the checks of the CA and its validation. `probe` must be None for unauthorized names."""
         is_admin = request.caller.token_hash == INTERNAL_TOKEN_HASH
@@ -318,6 +317,7 @@ class PreflightChecker:
                     self.dns,
                     issuer,
                     probe,
+                    hosted_zones=hosted_zones,
                 ),
             ),
             (

@@ -2,41 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 
 import trio
 
 from acme_manager.common.config.http_stores import BUILTIN_RESPONDERS
 from acme_manager.common.errors import AcmeManagerError, DomainValidationFailed
+from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error, is_connection_problem
-from acme_manager.server.http01.reachability import ReachabilityResult
+from acme_manager.domain.orders.validation_advice import Http01Fault
+from acme_manager.domain.renewal.renewal_tests import HTTP01_CHECK
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
+from acme_manager.server.services.preflight.responders import ChallengeResponders, describe_responder
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _DIAGNOSIS_TIMEOUT_SECONDS = 6.0
+_MAX_CONCURRENT_PROBES = 16
 
 
-async def add_http01_diagnosis(deps: NodeDeps, ordered: Certificate, error: DomainValidationFailed) -> None:
-    """Set the error's runbook key to the fault that a probe finds, if the CA's error is of the same kind."""
+async def add_http01_diagnosis(
+    deps: NodeDeps, responders: ChallengeResponders, ordered: Certificate, error: DomainValidationFailed
+) -> None:
+    """Add the fault that a probe finds to the error, and who has answered, if the CA's error is of the same kind."""
     cause = classify_issuance_error(error)
     if cause.name != CHALLENGE or cause.runbook_key or ordered.renewer is Renewer.CLIENT:  # a client would not wait
         return
-    results: dict[str, ReachabilityResult] = {}
+    findings: list[PreflightResult] = []
 
-    async def probe_and_record(name: str, addresses: Sequence[str]) -> ReachabilityResult:
-        results[name] = await deps.context.probe_http01(name, addresses)
-        return results[name]
+    async def check_name(identifier: Identifier) -> None:
+        probe = deps.context.probe_http01
+        findings.extend(await check_challenge_addresses(deps.solvers.lookup, [identifier], HTTP01_CHECK, None, probe))
 
     with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS), suppress(AcmeManagerError):
         _, responder = deps.issuers.resolve_challenges(ordered)
         if responder in BUILTIN_RESPONDERS:
-            await check_challenge_addresses(deps.solvers.lookup, ordered.identifiers, "http-01", None, probe_and_record)
+            await map_concurrently(check_name, ordered.identifiers, max_concurrency=_MAX_CONCURRENT_PROBES)
+    current = deps.state.certificates.get(ordered.key)
+    if current is not None:
+        findings = responders.explain(current, findings)
     # The CA takes another network path: a port that only this server can't reach does not explain a wrong answer.
     matching_verdict = None if is_connection_problem(error.problem) else False
-    for _name, result in sorted(results.items()):
-        if result.fault and result.ok is matching_verdict:
-            error.runbook_key = result.fault.value
+    for finding in sorted(findings, key=lambda finding: finding.names):
+        # The CA has found an address, so a name without one is a matter of this server's own DNS.
+        if finding.runbook_key not in {"", Http01Fault.NO_ADDRESS} and finding.ok is matching_verdict:
+            error.runbook_key = finding.runbook_key
+            responder_sentence = describe_responder(finding)
+            if responder_sentence:
+                error.args = (f"{str(error).removesuffix('.')}. {responder_sentence}",)
             return

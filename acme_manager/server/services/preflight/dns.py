@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_network
-from itertools import chain
 
 import dns.rdtypes.ANY.CAA
 import trio
@@ -21,6 +20,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.orders.caa import CaaCheckResult, CaaRecord, CaaRecordSet, CaIdentity, evaluate_caa
 from acme_manager.domain.orders.http_challenge import to_display_challenge_name
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.server.dns.challenge import (
     DNS_ACCOUNT_01_TYPE,
@@ -29,7 +29,7 @@ from acme_manager.server.dns.challenge import (
     split_challenge_type_and_provider,
 )
 from acme_manager.server.dns.lookup import DnsLookup, ResolvedRecords
-from acme_manager.server.dns.preflight import check_dns01_prerequisites, check_dns_persist_records
+from acme_manager.server.dns.preflight import HostedZoneCache, check_dns01_prerequisites, check_dns_persist_records
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck, parse_unmapped_address
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
@@ -172,7 +172,8 @@ async def check_challenge_addresses(
             ipv4_records = await lookup.fetch_records(name, A)
         except DnsFailed as error:
             return name, PreflightResult(check=method, ok=None, detail=str(error))
-        addresses = [str(address) for address in chain(ipv6_records.data, ipv4_records.data)]
+        # Name servers rotate the records, which must not look like a changed result.
+        addresses = [*sorted(map(str, ipv6_records.data)), *sorted(map(str, ipv4_records.data))]
         if not addresses:
             detail = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
             target = ipv4_records.name  # the end of any CNAME chain
@@ -181,7 +182,9 @@ async def check_challenge_addresses(
                 "or use DNS-01, which needs DNS credentials for the zone. If the name is misspelled or retired, "
                 "remove the name from the certificate"
             )
-            return name, PreflightResult(check=method, ok=False, detail=detail, remedy=remedy)
+            return name, PreflightResult(
+                check=method, ok=False, detail=detail, remedy=remedy, runbook_key=Http01Fault.NO_ADDRESS.value
+            )
         if all(map(is_private_address, addresses)) and await is_public_ca(issuer):
             detail = (
                 f"the name resolves only to private addresses ({', '.join(addresses)}), which a public CA can't reach"
@@ -205,6 +208,9 @@ async def check_challenge_addresses(
             detail=f"{detail}; {probed.detail}",
             remedy=probed.remedy,
             has_external_redirect=probed.has_external_redirect,
+            runbook_key=probed.fault.value if probed.fault else "",
+            reached_addresses=probed.reached_addresses,
+            failed_address=probed.failed_address,
         )
 
     results = await map_concurrently(
@@ -263,6 +269,8 @@ async def check_challenge_setup(
     dns: DnsSolverFactory,
     issuer: IssuerMetadataCache | None = None,
     probe_http01: ReachabilityCheck | None = None,
+    *,
+    hosted_zones: HostedZoneCache | None = None,
 ) -> list[PreflightResult]:
     """Check that a certificate's challenge and its provider exist, and check the DNS records of each name.
 
@@ -299,7 +307,7 @@ async def check_challenge_setup(
     except InputRejected:  # no such provider, or it can't be set up: already reported
         return results
     account = (await issuers.get(requested.issuer).fetch_metadata()).account if method == DNS_ACCOUNT_01_TYPE else ""
-    return [*results, *await check_dns01_prerequisites(dns, solver, dns_names, account)]
+    return [*results, *await check_dns01_prerequisites(dns, solver, dns_names, account, hosted_zones)]
 
 
 def _get_challenge_type(dns_challenge: str, http_challenge: str) -> str:

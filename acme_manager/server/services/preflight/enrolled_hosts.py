@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 import attrs
 
 from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.http01.reachability import Http01Fault, ReachabilityCheck, ReachabilityResult
+from acme_manager.server.http01.reachability import ReachabilityCheck, ReachabilityResult
 from acme_manager.server.services.hosts.name_lookup import AnsweringHost
 
 _FAULTS_THAT_SYNC_FIXES = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED})

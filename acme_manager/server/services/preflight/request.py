@@ -39,6 +39,7 @@ from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
@@ -229,6 +230,14 @@ class IssuerMetadataCache:
         if isinstance(outcome, AcmeManagerError):
             raise Unavailable("not checked, because the issuer is unavailable")
         return outcome
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class SharedAnswers:
+    """The answers of CAs and DNS providers, which the tests of several renewals share."""
+
+    issuers: dict[str, IssuerMetadataCache] = attrs.field(factory=dict)
+    hosted_zones: HostedZoneCache = attrs.field(factory=HostedZoneCache)
 
 
 async def check_issuer_available(issuer: IssuerMetadataCache, *, is_admin: bool) -> list[PreflightResult]:

@@ -242,6 +242,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "second_certificates": describe_second_certificates(viewer, record),
         "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
+        "renewal_test": None if viewer.public else services.orders.renewal_tests.get(record),
         "dane": services.features.tlsa.build_dane_summary(record),
         "earlier_versions": [
             version for version in distinct_valid_versions(stored.versions) if version.fingerprint != record.fingerprint

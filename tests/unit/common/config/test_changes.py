@@ -61,6 +61,7 @@ RELOADABLE_KEYS = {
     "common.ring_members",
     "common.rootpath_account",
     "common.server_managed_keys",
+    "common.renewal_tests",
     "common.tlsa_check",
     "dns.ask_authoritative",
     "dns.ask_resolvers",

@@ -124,7 +124,7 @@ class ClusterWithDeadNode(SingleNode):
 
 @cache
 def _is_in_snapshot(key: str) -> bool:
-    ignored = ("audit", "/access-changes", "/ca-metadata/")
+    ignored = ("audit", "/access-changes", "/ca-metadata/", "renewal-test")
     return not key.startswith(CA_METADATA_PREFIX) and not any(part in key for part in ignored)
 
 
@@ -165,7 +165,7 @@ class Scene:
         self._sessions.pop(principal, None)
 
     def snapshot(self) -> dict[str, object]:
-        """Return all shared and stored records, except the logs and the cache of the CAs' directories."""
+        """Return all shared and stored records, except logs, test results and the cache of the CAs' directories."""
         shared = {key: value for key, value in self.harness.cluster._entries.items() if _is_in_snapshot(key)}
         stored = {
             key: [(version.info, version.value) for version in versions]

@@ -13,8 +13,10 @@ import pytest
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
+from acme_manager.common.net.http01 import RELAY_WITHOUT_SERVER
 from acme_manager.domain.hosts.sync import NameChallenge
-from acme_manager.server.http01.reachability import Http01Fault, check_http01_reachability, probe_name_challenge
+from acme_manager.domain.orders.validation_advice import Http01Fault
+from acme_manager.server.http01.reachability import check_http01_reachability, probe_name_challenge
 from tests.support.loopback_address import ADDRESS, reserve_address
 
 NAME = "www.example.test"
@@ -52,6 +54,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
     [
         ("404 Not Found", f'{{"detail": "{OWN_RESPONSE}"}}', (), True, "reaches this server"),
         ("404 Not Found", "<h1>nginx</h1>", (), False, "reaches a different server, which answers with status 404"),
+        ("502 Bad Gateway", RELAY_WITHOUT_SERVER.decode(), (), False, "can't reach this server"),
         ("200 OK", "Welcome!", (), False, "which answers with status 200"),
         ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "too many times"),
         (

@@ -22,12 +22,13 @@ from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token, hash_secret
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.limits.ca_rate_limits import RATE_LIMIT_PRESETS, TokenBucketLimit
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.acme_server.clients import AcmeClientRegistry
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.http01.reachability import Http01Fault, ReachabilityResult
+from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher

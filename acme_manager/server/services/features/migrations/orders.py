@@ -31,8 +31,8 @@ from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.orders.causes import classify_issuance_error
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.http01.reachability import Http01Fault
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
@@ -53,7 +53,15 @@ from acme_manager.server.services.runtime.jobs import Job, JobRunner
 _SelectionJob = Callable[[Migration, Selection, Job[None]], Awaitable[None]]
 
 _MAX_WAIT_SECONDS = 5.0  # a leader that stops waits for its requests
-_MISSING_ROUTE_CAUSES = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED, Http01Fault.ROUTE_FAILS})
+_MISSING_ROUTE_CAUSES = frozenset(
+    {
+        Http01Fault.NO_ROUTE,
+        Http01Fault.REDIRECTED,
+        Http01Fault.ROUTE_FAILS,
+        Http01Fault.HOST_LOST_ROUTE,
+        Http01Fault.RELAY_DOWN,
+    }
+)
 _OTHER_HOST_ADVICE = (
     "The CA's request has not reached this host's challenge route. Check that all A and AAAA records of the name lead "
     "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`."

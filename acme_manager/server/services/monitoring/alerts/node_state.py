@@ -29,12 +29,14 @@ from acme_manager.server.services.hosts.status.row import HostRow
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.node_alerts import NodeAlertExchange
 from acme_manager.server.services.monitoring.alerts.system import (
     SystemAlertContext,
 )
 from acme_manager.server.services.monitoring.catalogue.catalogue import CertificateCatalogue
 from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUps
 from acme_manager.server.services.state.state import ClusterState
@@ -51,6 +53,8 @@ class ProblemSources:
     hosts: HostCatalogue
     shared_names: SharedNameMonitor
     tlsa: TlsaMonitor
+    renewal_tests: RenewalTestResults
+    failed_renewal_tests: FailedRenewalTests
     endpoints: EndpointRegistry
     discovery: DiscoveryInventory
     discovered_expiry: DiscoveredExpiryMonitor

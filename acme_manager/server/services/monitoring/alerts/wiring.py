@@ -21,6 +21,7 @@ from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.impact.wiring import ImpactServices
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.monitoring.alerts.alerts import AlertCollector
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.monitoring.alerts.node_alerts import NodeAlertExchange
 from acme_manager.server.services.monitoring.alerts.rules.registry import RULES
@@ -98,6 +99,10 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         hosts=hosts,
         shared_names=core.certificates.shared_names,
         tlsa=tlsa,
+        renewal_tests=core.orders.renewal_tests,
+        failed_renewal_tests=FailedRenewalTests(
+            deps=deps, results=core.orders.renewal_tests, plans=core.renewal.plans, dns_status=core.orders.dns_status
+        ),
         endpoints=endpoints,
         acme_clients=acme_clients,
         discovery=discovery,

@@ -103,6 +103,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/issuers/dns_status.py",
         "server/services/limits/order_limits.py",
         "server/services/monitoring/notifications/silences.py",
+        "server/services/preflight/results.py",
         "server/services/runtime/follow_ups.py",
         "server/services/runtime/identities.py",
     }, "call `require_loaded()` before answering from `table`, or list the module if its callers do"
@@ -133,6 +134,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
         keys.HELD_NAMES,
         keys.HOST,
         keys.IDENTITY_REPORTS,
+        keys.RENEWAL_TEST_RESULTS,
         keys.LAST_BACKUP,
         keys.NOTIFICATION_ATTEMPTS,
         keys.NOTIFICATIONS,

@@ -5,7 +5,8 @@ from unittest import mock
 import pytest
 
 from acme_manager.common.errors import AcmeProblemDocument, DomainValidationFailed
-from acme_manager.server.http01.reachability import Http01Fault, ReachabilityResult
+from acme_manager.domain.orders.validation_advice import Http01Fault
+from acme_manager.server.http01.reachability import ReachabilityResult
 from tests.fakes.dns import MemoryLookup
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.server.services.renewal.sample_certificate import ID

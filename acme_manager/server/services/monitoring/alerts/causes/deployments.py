@@ -56,6 +56,7 @@ class DeploymentCauses:
         self._installation = installation
         self._certificates: dict[str, tuple[str, CertificateCase]] = {}  # with the problem's key, by certificate
         self._stopped_agents: dict[str, str] = {}  # by the host's alert key
+        self._unreachable_agents: dict[tuple[str, str], str] = {}  # by owner and host name
         self._unreported: dict[tuple[str, str], str] = {}  # by the host's alert key and the certificate key
         self._manual_steps: dict[str, str] = {}  # by the host's alert key
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
@@ -83,6 +84,8 @@ class DeploymentCauses:
         if facts.kind in _STOPPED_AGENT_KINDS:
             self._stopped_agents[facts.host.alert_key] = problem.key
             self._stopped_hosts[facts.host.owner, facts.host.name] = facts.host
+        if facts.kind in {HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED}:
+            self._unreachable_agents[facts.host.owner, facts.host.name] = problem.key
         if facts.kind is HostProblemKind.UNREPORTED:
             for deployment in facts.host.unreported:
                 self._unreported[facts.host.alert_key, deployment.id.key] = problem.key
@@ -94,6 +97,10 @@ class DeploymentCauses:
             self._deployments[facts.certificate_key][facts.host.name] = problem
         if facts.kind is HostProblemKind.DELETED:
             self._deletions.setdefault(facts.certificate_key, problem.key)
+
+    def find_unreachable_agent(self, owner: str, host_name: str) -> str:
+        """Return the problem of a host that no longer reports."""
+        return self._unreachable_agents.get((owner, host_name), "")
 
     def find_host_cause(self, facts: HostFacts) -> str:
         """Return the cause of a host's problem."""

@@ -18,6 +18,7 @@ from acme_manager.server.services.monitoring.alerts.causes.installation import I
 from acme_manager.server.services.monitoring.alerts.causes.orders import OrderCauses
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import CutOffRelay
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
@@ -35,18 +36,10 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
     async for problem in CooperativeIterator(problems):
         deployments.add_possible_cause(problem)
 
-    def find_cause(problem: Problem) -> str:
-        facts = problem.facts
-        if isinstance(facts, HostFacts):
-            return deployments.find_host_cause(facts)
-        if isinstance(facts, CertificateCase):
-            return orders.find_cause(facts)
-        if isinstance(facts, EndpointStatus):
-            return deployments.find_endpoint_cause(problem.code, facts)
-        return installation.find_cause(problem)
-
     def link(problem: Problem) -> Problem:
-        cause = problem.caused_by or clock.find_cause(problem) or find_cause(problem)
+        cause = (
+            problem.caused_by or clock.find_cause(problem) or _find_cause(problem, installation, orders, deployments)
+        )
         if cause:
             return replace(problem, caused_by=cause)
         if isinstance(problem.facts, CertificateCase):
@@ -61,3 +54,18 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
         return problem
 
     return [link(problem) async for problem in CooperativeIterator(problems)]
+
+
+def _find_cause(
+    problem: Problem, installation: InstallationCauses, orders: OrderCauses, deployments: DeploymentCauses
+) -> str:
+    facts = problem.facts
+    if isinstance(facts, HostFacts):
+        return deployments.find_host_cause(facts)
+    if isinstance(facts, CertificateCase):
+        return orders.find_cause(facts)
+    if isinstance(facts, EndpointStatus):
+        return deployments.find_endpoint_cause(problem.code, facts)
+    if isinstance(facts, CutOffRelay):
+        return deployments.find_unreachable_agent(facts.owner, facts.host)
+    return installation.find_cause(problem)

@@ -49,6 +49,12 @@ def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup |
     return CertificateCaseGroup(cases=cases) if cases else None
 
 
+def find_failed_renewal_key(case: CertificateCase) -> str:
+    """Return the key of a certificate's problem if that notifies of a failed automatic renewal; otherwise ""."""
+    is_notified = bool(case.condition.next_try) and _needs_person(case.condition)
+    return list_certificate_problem_keys(case)[0] if is_notified else ""
+
+
 def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
     key, *lesser_keys = list_certificate_problem_keys(case)
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=case.id.key, owner=case.id.owner)

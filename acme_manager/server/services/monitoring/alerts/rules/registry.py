@@ -34,6 +34,10 @@ from acme_manager.server.services.monitoring.alerts.rules.rate_limit_alerts impo
 )
 from acme_manager.server.services.monitoring.alerts.rules.refused_agents import find_refused_agents
 from acme_manager.server.services.monitoring.alerts.rules.renewal_loop_alerts import find_renewal_loops
+from acme_manager.server.services.monitoring.alerts.rules.renewal_test_alerts import (
+    find_failed_renewal_tests,
+    find_taken_names,
+)
 from acme_manager.server.services.monitoring.alerts.rules.reserved_tokens import find_reserved_owner_tokens
 from acme_manager.server.services.monitoring.alerts.rules.token_expiry import find_expiring_tokens
 from acme_manager.server.services.monitoring.alerts.rules.unrestricted_cas import find_unrestricted_cas
@@ -88,6 +92,10 @@ RULES: Sequence[Rule] = (
     Rule("insufficient rate limits", find_insufficient_rate_limits),
     Rule("shared names", lambda state: state.sources.shared_names.find_problems()),
     Rule("DANE", lambda state: state.sources.tlsa.find_problems(), reasons=lambda sources: sources.tlsa),
+    Rule(
+        "renewal tests", find_failed_renewal_tests, reasons=lambda sources: sources.failed_renewal_tests, is_large=True
+    ),
+    Rule("names at other hosts", find_taken_names, is_large=True),
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),
     Rule("unrestricted CAs", _skip_if_unseen(find_unrestricted_cas)),

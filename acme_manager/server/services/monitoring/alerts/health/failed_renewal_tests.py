@@ -1,0 +1,137 @@
+"""Turns the failures of renewal tests into problems and health reasons."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from datetime import datetime
+
+import attrs
+import msgspec
+
+from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument
+from acme_manager.domain.alerts.facts import ProblemFacts
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.runbook import find_runbook_entry, get_runbook_entry
+from acme_manager.domain.alerts.visibility import Subject, Visibility
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.health.health import HealthReason, rate_outage
+from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.orders.validation_advice import (
+    LOST_NAME_FAULTS,
+    Http01Fault,
+    build_validation_steps,
+    has_only_names,
+)
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.renewal.renewal_tests import FailedCheck
+from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
+from acme_manager.server.services.preflight.results import RenewalTestResults
+from acme_manager.server.services.renewal.plans import RenewalPlanner
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_RUNBOOK_KEY = "renewal test"
+
+
+class CutOffRelay(msgspec.Struct, ProblemFacts, frozen=True):
+    """A host whose relay can't reach the server. The host's agent takes the same path."""
+
+    owner: str
+    host: str
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class FailedRenewalTests:
+    """Finds the certificates whose next renewal would fail, on any node."""
+
+    deps: NodeDeps
+    results: RenewalTestResults
+    plans: RenewalPlanner
+    dns_status: DnsStatusRecords
+
+    def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the key of each certificate whose result changes, while the block runs."""
+        return self.results.table.watch_changes(listener)
+
+    def list_health_reasons(self, certificate: Certificate) -> Iterator[HealthReason]:
+        """Yield a reason for each failure that alerts."""
+        for problem in self.list_problems(certificate):
+            yield HealthReason(
+                code=ReasonCode.RENEWAL_TEST_FAILED,
+                message=problem.reason,
+                steps=problem.steps,
+                runbook_key=_RUNBOOK_KEY,
+                outage_at=problem.outage_at,
+                alert_key=problem.key,
+            )
+
+    def list_problems(self, certificate: Certificate) -> list[Problem]:
+        """Return a problem for each cause that would fail the certificate's next renewal."""
+        result = self.results.get(certificate)
+        if result is None or not result.failures or not self.results.is_enabled:
+            return []
+        now = self.deps.clock.now()
+        plan = self.plans.plan_renewal_or_none(certificate, now)
+        if plan is None or self.deps.renewability.evaluate(certificate).blocker is not None:
+            return []  # the certificate's status already says why there will be no renewal
+        names = {name for identifier in certificate.identifiers for name in (str(identifier), identifier.base)}
+        problems: dict[str, Problem] = {}
+        for failure in result.failures:
+            has_own_alert = bool(self.dns_status.get_failures_by_zone(failure.credentials))
+            if failure.is_alerting and not has_own_alert and not names.isdisjoint(failure.names):
+                problem = _build_problem(certificate, failure, plan.due, now)
+                problems.setdefault(problem.key, problem)
+        return list(problems.values())
+
+
+def _build_problem(certificate: Certificate, failure: FailedCheck, due: datetime, now: datetime) -> Problem:
+    cause = failure.runbook_key or failure.check
+    entry = find_runbook_entry(failure.runbook_key)
+    validity = get_validity_period(certificate)
+    # If all names have left, the expiry probably affects nobody. Endpoint checks notice if it does.
+    is_abandoned = failure.runbook_key in LOST_NAME_FAULTS and has_only_names(certificate, failure.names)
+    outage_at = validity.end if validity and not is_abandoned else None
+    renewal = f"The renewal on {due:%Y-%m-%d}" if due > now else "The renewal"
+    summary = f"{renewal} would fail. {entry.title}." if entry else f"{renewal} would fail."
+    ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
+    # One repair on a host, or of DNS credentials, fixes all their certificates.
+    shared_cause = ",".join(failure.hosts) or failure.credentials
+    is_cut_off = failure.runbook_key == Http01Fault.RELAY_CUT_OFF and len(failure.hosts) == 1
+    return Problem(
+        key=f"{_RUNBOOK_KEY} {cause} {certificate.key}",
+        code=_RUNBOOK_KEY,
+        subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=certificate),
+        severity=rate_outage(outage_at, now),
+        outage_at=outage_at,
+        names=(format_certificate_title(certificate),),
+        reason=f"{summary} Test result for {failure.detail.removesuffix('.')}.",
+        steps=_build_steps(certificate, failure),
+        fix=_choose_fix(certificate, failure),
+        facts=CutOffRelay(certificate.owner, failure.hosts[0]) if is_cut_off else None,
+        group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
+    )
+
+
+def _build_steps(certificate: Certificate, failure: FailedCheck) -> Steps:
+    if find_runbook_entry(failure.runbook_key):  # a later release may have recorded an unknown key
+        steps = build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts)
+    else:
+        steps = build_text_steps(format_as_sentence(failure.remedy))
+    retest = get_runbook_entry(_RUNBOOK_KEY).alert_steps[1:]  # the first step stands for the advice above
+    return steps + fill_argument(retest, "CERTIFICATE", shlex.quote(certificate.key))
+
+
+def _choose_fix(certificate: Certificate, failure: FailedCheck) -> Fix:
+    page = build_certificate_page_url(certificate.id)
+    if failure.runbook_key not in LOST_NAME_FAULTS:
+        return Fix(page)
+    if has_only_names(certificate, failure.names):
+        delete_page = build_certificate_page_url(certificate.id, "certificate-delete")
+        return Fix(delete_page, "Delete certificate…", read_only_page=page)
+    return Fix(
+        build_certificate_page_url(certificate.id, "certificate-update"), "Edit certificate", read_only_page=page
+    )

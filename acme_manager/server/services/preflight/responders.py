@@ -1,0 +1,119 @@
+"""Finds out who has answered a failed HTTP-01 request for an existing certificate, because the fix depends on that.
+
+The server knows an address as one of its own if an agent with the certificate connects from that address, or if a
+challenge for a name of the certificate has reached the server there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.domain.access.filter import ALL_CERTIFICATES
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.orders.validation_advice import Http01Fault, build_validation_steps, format_remedy
+from acme_manager.domain.renewal.renewal_tests import TakenName, collect_reached_addresses
+from acme_manager.domain.request_bodies import PreflightResult
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.preflight.results import RenewalTestResults
+
+_MAX_NAMED_HOSTS = 10
+_FAULTS_ON_OWN_HOST = {
+    Http01Fault.NO_ROUTE: Http01Fault.HOST_LOST_ROUTE,
+    Http01Fault.REDIRECTED: Http01Fault.HOST_LOST_ROUTE,
+    Http01Fault.ROUTE_FAILS: Http01Fault.RELAY_DOWN,
+    Http01Fault.RELAY_CUT_OFF: Http01Fault.RELAY_CUT_OFF,
+}
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ChallengeResponders:
+    """Adapts the findings of HTTP-01 checks to what the server knows about the addresses. Sends no request."""
+
+    host_names: HostNameLookup
+    reports: HostReportRegistry
+    results: RenewalTestResults
+
+    def explain(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[PreflightResult]:
+        """Return the findings, with the cause, the hosts and the advice that fit each failure."""
+        previous = self.results.get(certificate)
+        address_lists = [
+            *collect_reached_addresses(findings).values(),
+            *(previous.addresses.values() if previous else ()),
+        ]
+        working_addresses = {address for addresses in address_lists for address in addresses}
+        return [self._explain_finding(certificate, finding, working_addresses) for finding in findings]
+
+    async def find_taken_names(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[TakenName]:
+        """Return the names that have moved from a host with the permission for `sync` to another enrolled host.
+
+        The other host's relay passes the challenges, so no renewal fails. Only a change of address starts a search.
+        """
+        previous = self.results.get(certificate)
+        if previous is None:
+            return []
+        reached = collect_reached_addresses(findings)
+        suspects = {taken.name: previous.addresses.get(taken.name, ()) for taken in previous.taken_names}
+        for name, addresses in reached.items():
+            if name in suspects or set(addresses).isdisjoint(previous.addresses.get(name, addresses)):
+                suspects[name] = addresses
+        if not suspects:
+            return []
+        holders = {host.key: host for host, _ in self.reports.hosts_with_certificate(certificate.id)}
+        former_host = next(filter(self.host_names.has_sync_permission, holders.values()), None)
+        if former_host is None:
+            return []
+        taken_names = []
+        for name, matches in sorted((await self.host_names.find_answering_hosts(suspects, ALL_CERTIFICATES)).items()):
+            # The former host may have kept its site, so only its address shows that the name still reaches it.
+            others = [match.host for match in matches if match.host.key not in holders]
+            if others and not any(match.has_address and match.host.key in holders for match in matches):
+                new_host = others[0].report.host if others[0].owner == certificate.owner else ""
+                taken_names.append(TakenName(name=name, former_host=former_host.report.host, new_host=new_host))
+        return taken_names
+
+    def _explain_finding(
+        self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
+    ) -> PreflightResult:
+        if finding.ok is not False or not finding.runbook_key:
+            return finding
+        if not {str(identifier) for identifier in certificate.identifiers}.issuperset(finding.names):
+            return finding  # an edit adds the name, which has never worked
+        if finding.failed_address:
+            finding = self._attribute_answer(certificate, finding, working_addresses)
+        steps = build_validation_steps(finding.runbook_key, certificate, finding.names, finding.hosts)
+        return replace(finding, remedy=format_remedy(steps))
+
+    def _attribute_answer(
+        self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
+    ) -> PreflightResult:
+        fault = Http01Fault(finding.runbook_key)
+        holders = self.host_names.list_hosts_of_certificate(certificate, finding.names[0], finding.failed_address)
+        at_address = [holder for holder in holders if holder.has_address]
+        is_own_host = bool(at_address) or fault is Http01Fault.RELAY_CUT_OFF
+        if is_own_host or finding.failed_address in working_addresses:
+            candidates = at_address or holders
+            likeliest = [holder for holder in candidates if holder.site] or candidates
+            hosts = [holder.host.report.host for holder in likeliest[:_MAX_NAMED_HOSTS]]
+            if hosts:
+                fault = _FAULTS_ON_OWN_HOST.get(fault, fault)
+            return replace(finding, runbook_key=fault.value, hosts=tuple(hosts), is_own_host=is_own_host)
+        if finding.reached_addresses:
+            return replace(finding, runbook_key=Http01Fault.STRAY_ADDRESS.value)
+        if working_addresses:
+            return replace(finding, runbook_key=Http01Fault.NAME_MOVED.value)
+        return finding
+
+
+def describe_responder(finding: PreflightResult) -> str:
+    """Return a sentence that says who has answered; empty if the server does not know that."""
+    names = format_truncated_name_list(finding.names)
+    if finding.hosts:
+        return f"Requests for {names} arrive at the host {format_truncated_name_list(finding.hosts)}."
+    if finding.runbook_key in {Http01Fault.NAME_MOVED, Http01Fault.STRAY_ADDRESS}:
+        return f"Requests for {names} arrive at {finding.failed_address}, which is not a known host."
+    return ""

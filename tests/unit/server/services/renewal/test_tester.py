@@ -1,0 +1,327 @@
+"""The daily renewal tests alert only with evidence, and their advice depends on who has answered."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from unittest import mock
+
+import attrs
+import pytest
+from msgspec.structs import replace
+
+from acme_manager.common.config.model import CommonConfig
+from acme_manager.common.errors import AcmeProblemDocument, DnsFailed, DomainValidationFailed
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.orders.validation_advice import Http01Fault
+from acme_manager.server.dns.preflight import HostedZoneCache
+from acme_manager.server.http01.reachability import ReachabilityResult, check_http01_reachability
+from acme_manager.server.services.preflight.results import RENEWAL_TEST_RESULTS
+from tests.fakes.dns import MemoryLookup
+from tests.unit.server.api.harness import Api, open_api
+from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, open_harness
+from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
+from tests.unit.server.web.browser import administrator
+from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, SiteHost, build_new_site, enroll_host
+
+pytestmark = pytest.mark.exhaustive
+
+WWW = f"www.{DOMAIN}"
+KEY = f"alice/test/{DOMAIN}"
+HOST = "192.0.2.1"
+STRANGER = "198.51.100.1"
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
+WORKS = ReachabilityResult(True, "reached")
+NO_ROUTE = ReachabilityResult(False, "status 404", Http01Fault.NO_ROUTE)
+TIMEOUT = ReachabilityResult(None, "no answer", Http01Fault.UNREACHABLE)
+
+
+@attrs.frozen
+class World:
+    api: Api
+    clock: MovableClock
+    dns: MemoryLookup
+    answers: dict[str, ReachabilityResult]  # by address
+    host: SiteHost
+
+    @property
+    def result(self):
+        return self.api.services.orders.renewal_tests.get(self.host.certificate)
+
+    async def wait(self, duration):
+        """Move the clock, and return how many certificates the worker tests."""
+        self.clock.at += duration
+        return (await self.api.services.renewal_tester.test_due_certificates())["tested"]
+
+    async def list_alerts(self):
+        alerts = await compute_notified_alerts(self.api.services.monitoring.alerts.collector, None)
+        return [alert for alert in alerts.values() if alert.runbook_key == "renewal test"]
+
+    async def wait_for_alerts(self):
+        await self.wait(DAY)
+        await self.wait(HOUR)
+        self.host.report([SHOP])
+        return await self.list_alerts()
+
+    async def fail_renewal(self):
+        async def fail_validation(step):
+            if step == "validate":
+                problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
+                raise DomainValidationFailed("failed", problem)
+
+        with mock.patch.object(self.api.harness.ca, "_before", fail_validation):
+            return await self.host.run_cli(f"certificate renew {KEY}")
+
+
+@asynccontextmanager
+async def open_world(**options):
+    clock = MovableClock()
+    dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
+    answers = {HOST: WORKS}
+
+    async def probe_address(_name, address, _expectation):
+        return answers.get(address, NO_ROUTE)
+
+    with (
+        mock.patch("tests.unit.server.services.harness.fake_http01_probe", check_http01_reachability),
+        mock.patch("acme_manager.server.http01.reachability._probe_http01_address", probe_address),
+    ):
+        async with open_api(clock=clock, lookup=dns, **options) as api:
+            await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
+            host = await enroll_host(api, clock, "web1")
+            host.report([SHOP])
+            yield World(api, clock, dns, answers, host)
+
+
+@pytest.fixture
+async def world():
+    async with open_world() as opened:
+        yield opened
+
+
+async def test_repeated_failure_puts_the_certificate_at_risk_until_a_manual_test_passes(world):
+    assert await world.wait(HOUR) == 1
+    assert "passed" in await world.host.run_cli(f"certificate show {KEY}")
+    world.answers[HOST] = NO_ROUTE
+    await world.wait(DAY)
+    assert await world.list_alerts() == []
+    await world.wait(HOUR)
+    world.host.report([SHOP])
+
+    (alert,) = await world.list_alerts()
+    plan = world.api.services.renewal.plans.plan_renewal(world.host.certificate, world.clock.now())
+    assert f"{plan.due:%Y-%m-%d}" in alert.detail
+    assert f"on web1: `{SYNC_COMMAND}`" in alert.detail
+    assert "At risk" in await world.host.run_cli(f"certificate show {KEY}")
+    page = await (await administrator(world.api)).get(alert.page)
+    assert "Last renewal test" in page.text
+    assert "status 404" in page.text
+
+    world.answers[HOST] = WORKS
+    await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+    assert await world.list_alerts() == []
+    assert "At risk" not in await world.host.run_cli(f"certificate show {KEY}")
+
+
+@pytest.mark.parametrize(
+    ("records", "answer", "runbook_key", "first_advice"),
+    [
+        ({}, NO_ROUTE, "host without route", SYNC_COMMAND),
+        ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.ROUTE_FAILS), "relay down", "on web1 sudo systemctl"),
+        ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF), "relay without server", "from web1 to"),
+        ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", f"update {KEY} --remove-domain {WWW}"),
+        ({f"{WWW} A": []}, WORKS, "no address", f"update {KEY} --remove-domain {WWW}"),
+        ({f"{WWW} A": [STRANGER], f"{DOMAIN} A": [STRANGER]}, WORKS, "name moved", f"certificate delete {KEY}"),
+        ({f"{WWW} AAAA": ["2001:db8::1"]}, WORKS, "stray address", "AAAA record"),
+    ],
+)
+async def test_advice_depends_on_who_answers(world, records, answer, runbook_key, first_advice):
+    await world.wait(HOUR)
+    world.dns.records_of.update(records)
+    world.answers[HOST] = answer
+    (alert,) = await world.wait_for_alerts()
+    assert get_runbook_entry(runbook_key).title in alert.detail
+    assert first_advice in f"{alert.steps[0].text} {alert.steps[0].command}"
+    assert (alert.by is None) == ("certificate delete" in first_advice)
+    assert bool(alert.action) == ("acme-manager certificate" in alert.steps[0].command)
+
+
+async def test_relay_that_cannot_reach_the_server_is_listed_below_its_offline_host(world):
+    world.answers[HOST] = attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF)
+    assert await world.wait_for_alerts()
+    await world.wait(8 * DAY)
+    world.api.services.hosts.reports.mark_offline_hosts()
+    assert await world.list_alerts() == []
+    response = await world.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
+    (alert,) = [alert for alert in await response.get_json() if alert["consequences"]]
+    assert "web1" in alert["title"]
+    assert "would fail" in alert["consequences"][0]["title"]
+
+
+async def test_failed_order_says_who_has_answered(world):
+    world.dns.records_of[f"{WWW} A"] = [STRANGER]
+    output = await world.fail_renewal()
+    assert f"arrive at {STRANGER}" in output
+    assert "--remove-domain" in output
+    world.dns.records_of[f"{WWW} A"] = [HOST]
+    world.answers[HOST] = NO_ROUTE
+    await world.host.download_from(HOST)
+    output = await world.fail_renewal()
+    assert "arrive at the host web1" in output
+    assert SYNC_COMMAND in output
+
+
+@pytest.mark.parametrize("evidence", ["none", "own host", "CA"])
+async def test_check_that_has_never_passed_needs_other_evidence(world, evidence):
+    world.answers[HOST] = NO_ROUTE  # for example, the router's own page
+    if evidence == "own host":
+        await world.host.download_from(HOST)
+    elif evidence == "CA":
+        await world.fail_renewal()
+    await world.wait(HOUR)
+    assert len(await world.wait_for_alerts()) == (evidence != "none")
+    assert world.result.outcome == "failed"
+
+
+async def test_name_that_only_public_dns_has_stays_quiet_beside_a_working_name(world):
+    del world.dns.records_of[f"{WWW} A"]
+    await world.wait(HOUR)
+    assert await world.wait_for_alerts() == []
+
+
+async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_if_it_repeats(world):
+    await world.wait(HOUR)
+    world.answers[HOST] = TIMEOUT
+    assert await world.wait_for_alerts() == []
+    assert world.result.outcome == "unknown"
+    world.answers[HOST] = NO_ROUTE
+    assert await world.wait_for_alerts()
+    world.answers[HOST] = TIMEOUT
+    await world.wait(HOUR)
+    assert await world.list_alerts()
+    await world.wait(HOUR)
+    assert await world.list_alerts() == []
+
+
+async def test_validation_by_the_ca_overrules_a_failure_that_only_the_server_sees(world):
+    await world.wait(HOUR)
+    world.answers[HOST] = NO_ROUTE
+    assert await world.wait_for_alerts()
+    await world.api.harness.certificates.renew_for_administrator(world.host.certificate.id)
+    await world.wait(HOUR)
+    assert await world.list_alerts() == []
+    assert await world.wait_for_alerts() == []
+
+
+async def test_certificate_is_tested_daily_and_after_its_host_reports_other_sites(world):
+    assert await world.wait(timedelta(minutes=1)) == 0
+    assert await world.wait(HOUR) == 1
+    assert sum([await world.wait(HOUR) for _ in range(48)]) == 2
+    world.host.report([SHOP])
+    assert await world.wait(timedelta()) == 0
+    world.host.report([SHOP, build_new_site("new.example.com")])
+    assert await world.wait(timedelta()) == 1
+    assert await world.wait(timedelta()) == 0
+
+
+async def test_unchanged_result_is_not_stored_and_an_alert_outlasts_the_leader(world):
+    collection = world.api.services.renewal_tester.deps.collections.open(RENEWAL_TEST_RESULTS)
+    await world.wait(HOUR)
+    await collection.flush()
+    stored = await collection.stored.read(KEY)
+    assert await world.wait(DAY) == 1
+    await collection.flush()
+    assert await collection.stored.read(KEY) == stored != world.result
+
+    world.answers[HOST] = NO_ROUTE
+    (alert,) = await world.wait_for_alerts()
+    await collection.flush()
+    async with open_harness(world.api.harness.storage, clock=world.clock) as successor:
+        assert alert.key in await compute_notified_alerts(successor.services.monitoring.alerts.collector, None)
+
+
+async def test_certificates_of_one_host_share_an_alert_and_the_answer_of_the_ca(world):
+    await world.api.harness.certificates.request(ALICE, certificate_params(domain=WWW))
+    ca = world.api.harness.ca
+    with mock.patch.object(ca, "fetch_metadata", wraps=ca.fetch_metadata) as fetch_metadata:
+        assert await world.wait(HOUR) == 2
+    assert fetch_metadata.call_count == 1
+    report = world.api.services.hosts.reports.all_reports()["alice/web1"].report
+    second = attrs.evolve(report.certificates[0], domain=WWW, fingerprint="", serial="")
+    report = attrs.evolve(report, certificates=(*report.certificates, second))
+    world.api.services.hosts.reports.accept_report("alice", report, sender=world.host.token_id)
+    world.answers[HOST] = NO_ROUTE
+    await world.wait(DAY)
+    await world.wait(HOUR)
+    (alert,) = await world.list_alerts()
+    assert f"{DOMAIN}, {WWW}" in alert.title
+
+
+@pytest.mark.parametrize("has_permission", [True, False])
+async def test_name_that_moves_to_another_enrolled_host_alerts_until_it_is_dropped(world, has_permission):
+    async def list_details():
+        alerts = await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
+        return [alert.detail for alert in alerts.values() if alert.runbook_key == "name at other host"]
+
+    async def report_and_wait():
+        for _ in range(2):
+            world.host.report([attrs.evolve(SHOP, names=(DOMAIN, WWW))])
+            report = AgentHostReport(host="web2").with_sites([build_new_site(WWW)])
+            world.api.services.hosts.reports.accept_report("alice", report, sender=neighbor.token_id)
+            await world.wait(12 * HOUR)
+
+    if has_permission:
+        await world.host.run_cli("host update web1 --allow-sync --issuer test")
+    neighbor = await enroll_host(world.api, world.clock, "web2")
+    await report_and_wait()
+    assert await list_details() == []  # a site alone shows no move
+    world.dns.records_of[f"{WWW} A"] = ["192.0.2.2"]
+    world.answers["192.0.2.2"] = WORKS
+    for _ in range(2):
+        await report_and_wait()
+        assert [f"{WWW} now arrive at web2" in detail for detail in await list_details()] == [True] * has_permission
+    await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW}")
+    assert await list_details() == []
+
+
+async def test_dns_provider_is_asked_once_for_a_zone_and_again_only_after_a_failure():
+    provider = mock.Mock(find_hosted_zone=mock.AsyncMock(side_effect=[DnsFailed("refused"), "example.com"]))
+    binding = mock.Mock(provider="rfc2136", credentials="main")
+    cache = HostedZoneCache()
+    for name in (DOMAIN, WWW):
+        with pytest.raises(DnsFailed):
+            await cache.find_hosted_zone(provider, binding, name, "example.com")
+    for name in (DOMAIN, WWW):
+        cache.forget_failures()
+        assert await cache.find_hosted_zone(provider, binding, name, "example.com") == "example.com"
+    assert provider.find_hosted_zone.call_count == 2
+
+
+async def test_caa_record_for_another_ca_alerts_with_the_record_to_add(world):
+    metadata = replace(await world.api.harness.ca.fetch_metadata(), caa_identities=("ca.test",))
+    with mock.patch.object(world.api.harness.ca, "fetch_metadata", return_value=metadata):
+        await world.wait(HOUR)
+        world.dns.records_of["example.com CAA"] = ['0 issue "other.test"']
+        (alert,) = await world.wait_for_alerts()
+        world.dns.records_of["example.com CAA"].append(alert.steps[0].text.partition(" CAA ")[2].removesuffix("."))
+        await world.wait(HOUR)
+    assert await world.list_alerts() == []
+
+
+async def test_setting_turns_the_tests_off():
+    async with open_world(common=CommonConfig(renewal_tests=False)) as world:
+        world.dns.asked.clear()
+        assert await world.wait(DAY) == 0
+        assert world.dns.asked == []
+
+
+async def test_nothing_is_recorded_while_an_older_node_is_in_the_cluster(world):
+    with mock.patch.object(world.api.services.cluster, "get_data_format", return_value=formats.RENEWAL_TESTS - 1):
+        assert await world.wait(DAY) == 0
+        await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+        assert world.result is None
+    assert await world.wait(HOUR) == 1
