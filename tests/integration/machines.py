@@ -42,9 +42,9 @@ class Machine:
         """Run a script as root in /srv, and return its output. Raises Failed."""
         return self._container.run(f"cd /srv; export {_format_assignments(self._variables)}\n{script}")
 
-    def run_on_terminal(self, command: str) -> str:
-        """Run a command on a terminal, and press Enter at all questions. Raises Failed."""
-        return self.run(f"yes '' | head | script --quiet --return --command {shlex.quote(command)} /dev/null")
+    def run_on_terminal(self, command: str, answer: str = "") -> str:
+        """Run a command on a terminal, and give the same answer to all questions. Raises Failed."""
+        return self.run(f"yes '{answer}' | head | script --quiet --return --command {shlex.quote(command)} /dev/null")
 
     def wait_for(self, command: str) -> None:
         """Repeat a command until the command succeeds. Raises Failed, with the machine's journal."""

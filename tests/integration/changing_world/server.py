@@ -1,7 +1,8 @@
-"""The server from `init` with the private CA, as an administrator uses it."""
+"""The server from `init`, by default with the private CA, as an administrator uses it."""
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import httpx
 import yaml
 
+from acme_manager.admin_cli.connection import compute_public_key_pin
 from tests.integration.machines import Machine
 from tests.support.network_location import here, trusting
 from tests.support.priority import get_node_niceness, set_session_niceness
@@ -17,6 +19,7 @@ from tests.support.request_defaults import with_cli_defaults
 
 ISSUER = "private-server"
 _OWNER = "web"
+_API_PORT = 8989
 _SIGNING_SECRET = "whsec_" + "A" * 43 + "="
 
 
@@ -25,13 +28,13 @@ class Server:
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self.url = f"https://{machine.address}:8989"
+        self.url = f"https://{machine.address}:{_API_PORT}"
         self._api_key = ""
         self._client_place = here()
 
-    def set_up(self, webhook_url: str) -> None:
+    def set_up(self, webhook_url: str, ca_options: str = "--private-ca --ca=none") -> None:
         """Start the server. Apart from the receiver, only the test's network is added to the settings of `init`."""
-        self.machine.run_on_terminal("acme-manager-server init --private-ca --ca=none --api-key-file=/srv/key")
+        self.machine.run_on_terminal(f"acme-manager-server init {ca_options} --api-key-file=/srv/key")
         self._api_key = self.machine.file("/srv/key").read_text().strip()
         config_file = self.machine.file("/etc/acme-manager/config.yml")
         config = yaml.safe_load(config_file.read_text())
@@ -40,9 +43,16 @@ class Server:
         config["common"]["notifications"] = [receiver]
         config_file.write_text(yaml.safe_dump(config))
         self.machine.run("systemctl restart acme-manager")
-        self.machine.wait_for(f"curl -fsSk {self.url}/api/v1/issuers/{ISSUER}/root.crt")
+        self.machine.wait_for(f"curl -fsSk {self.url}/api/v1/issuers -H 'X-API-Key: {self._api_key}'")
         for pid in (*self.machine.find_processes("acme-manager-se"), *self.machine.find_processes("bao")):
             set_session_niceness(pid, get_node_niceness())
+
+    def log_in(self) -> None:
+        """Let root use `acme-manager` on the server's machine."""
+        with self._client_place.entered():
+            pem = ssl.get_server_certificate((self.machine.address, _API_PORT), timeout=WAIT_TIMEOUT_SECONDS)
+        pin = compute_public_key_pin(ssl.PEM_cert_to_DER_cert(pem))
+        self.machine.run(f"acme-manager login {self.url} --pinned-key {pin} --secret-file /srv/key")
 
     def find_startup_problems(self) -> Iterator[str]:
         """Yield the reasons why the server can't issue a certificate yet."""

@@ -111,7 +111,7 @@ async def open_lab(folder: Path, machine_names: Sequence[str]) -> AsyncIterator[
         roots.write_text(root_pem + ca.ca_pem.read_text())
         machines = {place.name: stack.enter_context(boot_machine(folder, place)) for place in places}
         for machine in machines.values():
-            _connect_machine(machine, dns, ca, roots)
+            connect_machine(machine, dns, ca, roots)
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "builtin"}
         environ = {"ACME_MANAGER_DNS_RESOLVERS": f"{dns.address}:{dns.port}", "SSL_CERT_FILE": str(roots)}
         with server_place.here():
@@ -138,7 +138,8 @@ def _block_connections(source: Place, destination: Place) -> None:
         subprocess.run([find_program("ip"), *rule], check=True, timeout=WAIT_TIMEOUT_SECONDS)
 
 
-def _connect_machine(machine: Machine, dns: DnsServer, ca: Pebble, roots: Path) -> None:
+def connect_machine(machine: Machine, dns: DnsServer, ca: Pebble, roots: Path) -> None:
+    """Make a machine use the DNS server, and trust the roots. Its certbot gets the CA as the default."""
     machine.run(f"rm -f /etc/resolv.conf; echo 'nameserver {dns.address}' >/etc/resolv.conf")
     machine.run(f"echo '127.0.1.1 {machine.name}' >>/etc/hosts")
     machine.file(_SYSTEM_ROOTS).write_text(roots.read_text())
