@@ -26,6 +26,7 @@ REQUIRED_OPTIONS = {
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
     "endpoint add-certificate": "--no-wait",
+    "host update": "--no-allow-sync",
     "token update": "--purpose tests",
 }
 

@@ -102,7 +102,7 @@ def _has_name(task: SyncTask, names: Collection[str]) -> bool:
 
 def _limit_to_sites(task: SyncTask, names: Collection[str]) -> SyncTask:
     """Return a task without the work for the certificate's other sites."""
-    if task.installed is None or task.is_unused or task.installed.names[0] in names:
+    if task.installed is None or task.is_unused:
         return task
     selected = {*names, *(name for site in task.sites if not set(site.names).isdisjoint(names) for name in site.names)}
     return attrs.evolve(

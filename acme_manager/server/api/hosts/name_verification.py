@@ -42,9 +42,9 @@ async def verify_host_names() -> Response:
     ordered with the host's permission for 15 minutes. Without that permission, or without `token`, the server only
     looks the names up in DNS. Requires an agent's token.
     """
-    host_token = _require_host_token()
+    require_agent_token()
     params = await read_json_body(NameVerificationParams)
-    return json_response(await current_services().hosts.name_verifier.verify(host_token, params))
+    return json_response(await current_services().hosts.name_verifier.verify(_require_host_token(), params))
 
 
 def _require_host_token() -> Token:

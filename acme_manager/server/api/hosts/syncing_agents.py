@@ -38,8 +38,9 @@ async def examine_host_sync() -> Response:
     The request needs a token from an install command, and changes nothing.
     """
     token = require_agent_token()
+    params = await read_json_body(SyncExaminationParams)
     require_enrolled_token(token)
-    return json_response(await examine_sync(token, await read_json_body(SyncExaminationParams)))
+    return json_response(await examine_sync(token, params))
 
 
 @routes.post("")
@@ -54,8 +55,8 @@ async def submit_host_sync() -> Response:
     A proposal for a person replaces the host's earlier proposal.
     """
     token = require_agent_token()
-    require_enrolled_token(token)
     params = await read_json_body(SyncParams)
+    require_enrolled_token(token)
     validate_host_name(params.host)
     validate_machine_id(params.machine_id)
     current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, token.username, params.host))
