@@ -10,9 +10,10 @@ from acme_manager.domain.access.origin import CredentialOrigin
 class SyncPermission(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Lets the host that holds a token order certificates from one issuer, for the token's owner.
 
-    `issuer_uid` is empty unless the issuer has the name of an earlier issuer.
+    `issuer_uid` is empty unless the issuer has the name of an earlier issuer, and `team_uid` likewise.
     """
 
     issuer: str
     issuer_uid: str = ""
+    team_uid: str = ""
     granted_by: CredentialOrigin

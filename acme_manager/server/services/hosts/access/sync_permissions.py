@@ -64,7 +64,9 @@ class SyncPermissions:
             return f"the issuer '{issuer}' was deleted or renamed. {advice}"
         if not self.deps.settings.issuers[issuer].can_use_builtin_http01:
             return f"the issuer '{issuer}' doesn't use the built-in HTTP-01 responder. {advice}"
-        if permission.granted_by.role is CreatorRole.MEMBER and self.deps.state.teams.get(token.username) is None:
+        is_same_team = self.identities.get(ObjectKind.TEAM, token.username).accepts((permission.team_uid,))
+        has_team = self.deps.state.teams.get(token.username) is not None and is_same_team
+        if permission.granted_by.role is CreatorRole.MEMBER and not has_team:
             return f"a member of the deleted team '{token.username}' has granted the permission. {advice}"
         if len(self._list_online_agents(token)) > 1:
             return (
@@ -103,7 +105,8 @@ class SyncPermissions:
                 "issuer",
             )
         issuer_uid = self.identities.get(ObjectKind.ISSUER, issuer).uid
-        return SyncPermission(issuer=issuer, issuer_uid=issuer_uid, granted_by=granted_by)
+        team_uid = self.identities.get(ObjectKind.TEAM, caller.username).uid
+        return SyncPermission(issuer=issuer, issuer_uid=issuer_uid, team_uid=team_uid, granted_by=granted_by)
 
     def explain_refusal(self, token: Token, permission: SyncPermission) -> str:
         """Return why a token can't be given a permission, with the fix; empty if it can."""

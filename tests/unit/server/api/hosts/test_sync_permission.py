@@ -277,7 +277,10 @@ async def test_offboarding_of_the_granting_person_covers_the_token(decision):
 @pytest.mark.exhaustive
 async def test_permission_from_a_member_ends_with_the_team_even_if_the_token_stays():
     async with open_team() as (site, host):
-        await site.api.services.access.team_deletion.delete_team(TEAM, revoke_tokens=False, on_revoked=mock.Mock())
+        await site.administer("DELETE", f"/team/{TEAM}?revoke_tokens=false")
+        with pytest.raises(AccessDenied, match="deleted team"):
+            get_acting_token(site.api, host.bearer)
+        await site.administer("PUT", f"/team/{TEAM}", {"groups": [GROUP]})
         with pytest.raises(AccessDenied, match="deleted team"):
             get_acting_token(site.api, host.bearer)
 
