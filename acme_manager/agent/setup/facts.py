@@ -17,8 +17,9 @@ from acme_manager.agent.setup.challenges.relay_service import RelaySocket, expla
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry, choose_entry
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.inventory.model import ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.readers import FileReaders
+from acme_manager.agent.setup.inventory.references import PathReference
 from acme_manager.agent.setup.inventory.renewals import (
     describe_manual_resumption,
     find_replaced_certificates,
@@ -170,6 +171,10 @@ class HostFacts:
     ) -> FileReaders:
         """Return what would read the agent's files or folders, or another client's certificate, after some edits."""
         return self._survey.find_readers(files, edits)
+
+    def list_users(self, references: Sequence[PathReference]) -> Sequence[FileUser]:
+        """Return the services and web servers that have these references."""
+        return self._survey.list_users(references)
 
     def is_renewal_stopped(self, renewal_file: str) -> bool:
         """Return True for a renewal file of certbot that turns the renewal off."""

@@ -207,6 +207,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `warnings`: why names that were given in advance get no certificate.
     - `unselected_reasons`: by key, why certificates of the proposal or draft are not selected by default.
     - `lacks_heartbeat`: true if the server calls no heartbeat monitor.
+    - `deleted_uids`: the certificates that the server has deleted, because a `sync` has removed them from the host.
     - `token`: the host's new API token, only in the response that creates the token.
     """
 
@@ -221,4 +222,5 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     unselected_reasons: dict[str, str] = {}
     lacks_heartbeat: bool = False
+    deleted_uids: tuple[str, ...] = ()
     token: str = ""

@@ -124,6 +124,11 @@ async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
         set_site_names(machine, DENTIST, www)
         with expect_nothing_changed(lab, machine):
             assert not (await sync_as_script(machine))["changed"], "--yes only adds"
+        reader = machine.file("/etc/mailer.conf")
+        reader.write_text("certificate = " + re.findall(r"ssl_certificate (\S+);", site_lines)[0])
+        with expect_nothing_changed(lab, machine):
+            assert "/etc/mailer.conf" in json.dumps(await sync_as_script(machine, "--prune"))
+        reader.unlink()
         await follow_page(machine, "Remove a name")
         renamed = find_certificate(lab, www)
         assert (renamed["names"], renamed["id"].rpartition("/")[2]) == ([www], www)

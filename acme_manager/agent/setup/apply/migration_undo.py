@@ -103,7 +103,8 @@ def _report_undo(client: MigrationClient, installed_keys: Collection[str], *, is
         )
     if released_keys:
         lines.append(
-            "\nThe server keeps a certificate of this migration if you have edited it, or if something else uses it. "
-            "Find those with `acme-manager certificate list`, and delete any that you don't need. Nothing was revoked."
+            "\nThe server keeps a certificate of the undone command if you have edited it, or if something else uses "
+            "it. Find those with `acme-manager certificate list`, and delete any that you don't need. Nothing was "
+            "revoked."
         )
     return lines

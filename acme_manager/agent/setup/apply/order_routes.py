@@ -29,8 +29,10 @@ def list_order_route_names(result: BindingResult) -> Sequence[str]:
 def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, result: BindingResult) -> str:
     """Return why the host can't route the challenges of an order, and what to do instead; empty if the host can."""
     names = list_order_route_names(result)
+    if not names:
+        return ""
     server = facts.web_servers.on_port_80
-    obstacle = facts.explain_unavailable_relay(RelaySocket.LOOPBACK if server else RelaySocket.PUBLIC) if names else ""
+    obstacle = facts.explain_unavailable_relay(RelaySocket.LOOPBACK if server else RelaySocket.PUBLIC)
     if not obstacle:
         return ""
     if server:

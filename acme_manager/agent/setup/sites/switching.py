@@ -182,7 +182,10 @@ def _build_entry(plan: SiteSwitch, **settings: str) -> Mapping[str, Any]:
 
 def describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
     """Return advice about a certificate that the web server no longer needs, but other services may."""
-    sentences = [f"{file} is no longer served by {server_name}. The agent keeps that file up to date."]
+    paths = (get_certificate_paths(config.common, identity) for identity in config.certificates_by_identity)
+    sentences = [f"{file} is no longer served by {server_name}."]
+    if any(file in entry_paths.list_public_paths() for entry_paths in paths):
+        sentences.append("The agent keeps that file up to date.")
     for service in list_local_services(config):
         if service.export or file not in get_certificate_paths(config.common, service.identity).list_public_paths():
             continue

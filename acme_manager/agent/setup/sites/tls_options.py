@@ -78,7 +78,7 @@ def _update_saved_copies(
 ) -> None:
     """Make the same change in the journal's copies, as if their command had made the change.
 
-    An undo would otherwise keep the changed lines as somebody's later edits.
+    An undo would otherwise keep the changed lines as later edits of the user.
     """
     saved_state = [
         ConfigFileEdit(path=path, before="", after=read_text_losslessly(copy)) for path, copy in saved_copies.items()

@@ -70,6 +70,12 @@ class TaskReview:
         has_unrouted_name = any(name in self._checks.unrouted_names for name in task.names)
         return task.needs_order or has_unrouted_name or bool(self._checks.list_departed(task.names))
 
+    @property
+    def may_drop_names(self) -> bool:
+        """Whether the task would drop a name, unless something else uses the certificate."""
+        task = self.task
+        return self._options.may_drop and bool(task.dropped_names or self._checks.list_departed(task.kept_names))
+
     def apply_examination(self, examined: ExaminedCertificate) -> None:
         """Decide an order or an update, and who has to confirm it."""
         self.task = attrs.evolve(self.task, needs_route=examined.needs_route)
@@ -77,10 +83,13 @@ class TaskReview:
             self.cancel_order(f"stays as it is: {examined.refusal}")
             return
         reaches_host = self._checks.select(self.task.names, NameStatus.REACHES_HOST) == self.task.names
-        if examined.existing_key and self.task.needs_order and (examined.confirmation_reason or not reaches_host):
-            reason = f"this host would get the existing certificate {examined.existing_key}, with its key"
-            self.task = attrs.evolve(self.task, confirmation_reason=reason, reuses_certificate=True)
-            return
+        if examined.existing_key and self.task.needs_order:
+            if examined.confirmation_reason or self._options.always_proposes or not reaches_host:
+                reason = f"this host would get the existing certificate {examined.existing_key}, with its key"
+                self.task = attrs.evolve(self.task, confirmation_reason=reason, reuses_certificate=True)
+                return
+            note = f"The server already has {examined.existing_key}. To get that certificate instead, add --propose."
+            self.task = attrs.evolve(self.task, notes=[*self.task.notes, note])
         self._hold_back_drops(examined.other_holders)
         if examined.needs_route:
             unrouted = [name for name in self.task.kept_names if name in self._checks.unrouted_names]
@@ -104,7 +113,7 @@ class TaskReview:
             self.notices.append(SyncNotice(subjects=[task.title], message=message))
             self.task = attrs.evolve(task, is_unused=False, dropped_names=(), unbound_names=())
         elif examined:
-            self.task = attrs.evolve(task, notes=_describe_removal(examined))
+            self.task = attrs.evolve(task, notes=_describe_removal(examined), expects_deletion=not examined.keep_reason)
 
     def remove_absent_names(self, other_holders: Sequence[str] = ()) -> None:
         """Keep the names that don't point to this host out of the order, because one such name fails the order."""

@@ -49,6 +49,7 @@ class SyncTask:
     unbound_names: Sequence[str] = ()
     unrouted_names: Sequence[str] = ()
     is_unused: bool = False
+    expects_deletion: bool = False  # of an unused certificate, on the server
     needs_route: bool = False  # the built-in HTTP-01 responder validates the names
     confirmation_reason: str = ""  # why a person has to confirm the order or the update
     reuses_certificate: bool = False  # the confirmation gives the host an existing certificate

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 import attrs
 import trio
+from msgspec.structs import replace
 
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.challenges.route_check import probe_routes_once
@@ -37,12 +38,16 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     changes = _select_within_limits([item for item in reviews if item.needs_examination and not item.task.is_unused])
     examination = _examine(host, candidates, changes, removals)
     for number, review in enumerate(changes):
-        review.apply_examination(examination.certificates[str(number)])
+        examined = examination.certificates[str(number)]
+        if review.may_drop_names:
+            other_holders = (*examined.other_holders, *_list_other_local_users(facts, review.task.identity))
+            examined = replace(examined, other_holders=other_holders)
+        review.apply_examination(examined)
         if options.keeps_site_files:
             _require_route_in_site_files(facts, review)
     for review in removals:
-        examined = examination.removals.get(review.task.installed.uid) if review.task.installed else None
-        review.apply_removal(examined, _list_readers(facts, review.task.identity) if options.may_drop else ())
+        removal = examination.removals.get(review.task.installed.uid) if review.task.installed else None
+        review.apply_removal(removal, _list_readers(facts, review.task.identity) if options.may_drop else ())
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
     return SyncPlan(
         tasks=tasks,
@@ -101,6 +106,17 @@ def _require_route_in_site_files(facts: HostFacts, review: TaskReview) -> None:
     message = f"needs the challenge route, which --files-only does not add. {format_manual_route(server, names)}"
     review.notices.append(SyncNotice(subjects=[task.title], message=message, is_failure=True))
     review.task = attrs.evolve(task, added_names=(), dropped_names=(), unrouted_names=(), confirmation_reason="")
+
+
+def _list_other_local_users(facts: HostFacts, identity: str) -> Sequence[str]:
+    """Return what uses a certificate on this host, besides the web servers. An incomplete search counts as a user."""
+    entry = facts.config.certificates_by_identity.get(identity) if facts.config else None
+    if entry and (entry.exports or entry.destinations):
+        return ["another service or destination of this host"]
+    search = facts.find_readers(get_certificate_paths(facts.common, identity).list_public_paths())
+    if search.problems:
+        return [f"possibly another service ({search.problems[0]})"]
+    return [str(user) for user in facts.list_users(search.references) if not user.web_server]
 
 
 def _list_readers(facts: HostFacts, identity: str) -> Sequence[str]:

@@ -56,16 +56,26 @@ class _RemovalSession(ServerSession):
     def __init__(self, host: HostEnroller, request: MigrationRequest) -> None:
         super().__init__(host)
         self._request = request
+        self.deleted_uids: Collection[str] = ()
 
     def release(self) -> Sequence[str]:
         """Submit the removals, and return the server's warnings."""
         if not self._request.removed_uids:
             return []
         try:
-            warnings = submit_sync_request(self.host, self._request).warnings
+            status = submit_sync_request(self.host, self._request)
         except AcmeManagerError as error:
-            warnings = (f"the server has not deleted the removed certificates: {error}",)
-        return [f"Warning: {warning}" for warning in warnings]
+            return [f"Warning: the server has not confirmed the removals: {error}"]
+        self.deleted_uids = status.deleted_uids
+        return [f"Warning: {warning}" for warning in status.warnings]
+
+    def describe_result(self, task: SyncTask) -> Sequence[str]:
+        """Return what the server has done with a removed certificate, which may differ from the plan."""
+        if task.installed and task.installed.uid in self.deleted_uids:
+            return ["The server has deleted the certificate, which can be restored."]
+        if task.expects_deletion:
+            return ["The server has not deleted the certificate. If nothing uses it, delete it on the server."]
+        return task.notes
 
 
 class HostSync:
@@ -118,6 +128,8 @@ class HostSync:
             self._apply(self._facts, self._direct_plan, output)
             self._result.has_changed = True
         self._remove(self.plan.removals, self._result.results, output)
+        for task in self._direct.deferred_tasks:
+            output([f"\n{task.title} needs a person's confirmation, because {task.confirmation_reason}."])
         proposed_tasks = [*self.plan.proposed_tasks, *self._direct.deferred_tasks]
         if proposed_tasks:
             earlier_count = len(self._result.results)
@@ -185,11 +197,12 @@ class HostSync:
         request.removed_uids = {task.identity: task.installed.uid for task in removals if task.installed}
         plan = self._plan_removals(facts, dropped_names, request.id, removes_entries=bool(removals))
         state = TaskState.FAILED if plan.refusals else TaskState.DONE
+        session = _RemovalSession(self._host, request)
         if not (plan.refusals or plan.is_empty):
-            self._apply(facts, plan, output, _RemovalSession(self._host, request))
+            self._apply(facts, plan, output, session)
             self._result.has_changed = True
         for task in removals:
-            detail = "\n".join(map(str, plan.refusals or task.notes))
+            detail = "\n".join(map(str, plan.refusals or session.describe_result(task)))
             self._result.results.append(TaskResult(task=task, state=state, detail=detail))
 
     def _propose(self, tasks: Sequence[SyncTask], output: Output) -> None:

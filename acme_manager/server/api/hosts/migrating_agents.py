@@ -209,6 +209,7 @@ def build_migration_status(migration: Migration) -> MigrationStatus:
         warnings=migration.warnings,
         unselected_reasons={key: reason for key, reason in reasons.items() if reason},
         lacks_heartbeat=not current_services().settings.config.common.heartbeat_url,
+        deleted_uids=tuple(removal.uid for removal in migration.removals if removal.is_done and removal.deletion_id),
     )
 
 

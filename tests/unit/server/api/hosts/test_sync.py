@@ -290,7 +290,7 @@ async def test_removal_deletes_the_last_certificate_and_its_undo_restores_the_ac
             uid: {"certificate_key": before.key, "keep_reason": "", "is_abandoned": False}
         }
         sync = await host.submit(removed=[uid])
-        assert (sync.status["state"], sync.status["warnings"]) == ("finished", [])
+        assert (sync.status["state"], sync.status["warnings"], sync.status["deleted_uids"]) == ("finished", [], [uid])
         assert (await host.submit(removed=[uid], id=sync.id)).status == sync.status
         assert (list_domains(api), host.certificates, other.list_names()) == ([BLOG], {}, [[BLOG]])
         (deletion,) = [entry for entry in await entries(api) if entry["action"] == "certificate.delete"]
